@@ -201,14 +201,17 @@ async fn queue_reports_deliveries_and_how_they_ended() {
     delivery.ack().await.unwrap();
     queue.put("bad").await.unwrap();
     let delivery = consumer.next().await.unwrap().unwrap();
+    delivery.release().await.unwrap();
+    let delivery = consumer.next().await.unwrap().unwrap();
     delivery.requeue().await.unwrap();
     let delivery = consumer.next().await.unwrap().unwrap();
     delivery.dead_letter().await.unwrap();
 
     assert_eq!(seconds("ack"), [2.0]);
+    assert_eq!(seconds("release").len(), 1);
     assert_eq!(seconds("requeue").len(), 1);
     assert_eq!(seconds("dead_letter").len(), 1);
-    assert_eq!(value("deliveries_total{path=/jobs,redelivered=false}"), 2.0);
+    assert_eq!(value("deliveries_total{path=/jobs,redelivered=false}"), 3.0);
     assert_eq!(value("deliveries_total{path=/jobs,redelivered=true}"), 1.0);
     assert_eq!(value("dead_letters_total{path=/jobs}"), 1.0);
     assert_eq!(value("items_in_progress{path=/jobs}"), 0.0);

@@ -51,8 +51,8 @@ pub enum QueueError {
     /// cannot afford to lose the item, process this copy, at the risk of processing the item twice.
     #[error(
         "the session ended while taking an item ({} bytes), so the item may have been removed \
-         from the queue; process the copy attached to this error, or check whether the item is \
-         still in the queue",
+         from the queue; process the copy attached to this error if a duplicate is better than \
+         a loss",
         .data.len()
     )]
     #[non_exhaustive]

@@ -83,6 +83,14 @@ impl<Q: RawQueue> QueueBuilder<Q> {
         }
     }
 
+    /// Opens the dead-letter queue of `store`, with the default options.
+    pub(super) fn dead_letters_of(store: &ItemStore) -> Q {
+        let builder = Self::new(&store.user_client, store.dead_letter_path.as_str());
+        builder
+            .build()
+            .expect("the default options suit any valid dead-letter path")
+    }
+
     /// Converts the builder into one for another type of queue.
     pub(super) fn cast<R>(self) -> QueueBuilder<R> {
         QueueBuilder {
@@ -121,9 +129,8 @@ impl<Q: RawQueue> QueueBuilder<Q> {
     /// main queue's path followed by `-dead-letters`. A dead-lettered item's attempt count starts
     /// over.
     ///
-    /// The dead-letter queue has the same type as this queue and can be
-    /// [inspected](super::DistributedQueue::peek_many) and consumed like any other. Malformed items
-    /// cannot be decoded there either, so read their node data directly.
+    /// Open the dead-letter queue with the queue's
+    /// [`dead_letters`](super::DistributedQueue::dead_letters) method.
     #[doc(alias("dead letter"))]
     pub fn dead_letter_path<'p>(mut self, path: impl IntoPath<'p>) -> Self {
         self.dead_letter_path = Some(path.into_path().into_owned());

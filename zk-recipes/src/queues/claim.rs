@@ -7,12 +7,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::runtime::Handle;
-use tokio::sync::{Mutex, Notify, mpsc, watch};
+use tokio::sync::{Mutex, Notify, mpsc, oneshot, watch};
 use tokio::task::AbortHandle;
 use zk_client::__private::ClientExt as _;
 use zk_client::{Client, CreateMode, ErrorCode, Multi, NodeData, Outcome, QuorumHeartbeat, Stat};
@@ -279,8 +279,13 @@ pub(super) struct Claim {
     /// Why the node could not be decoded. Its data is then treated as a single item.
     pub(super) defect: Option<&'static str>,
     /// `None` in at-most-once mode.
-    lease: Option<(Lease, Monitor)>,
+    lease: Option<(Arc<Lease>, Monitor)>,
+    /// Whether [`end`](Self::end) has been called.
+    has_ended: AtomicBool,
 }
+
+/// The result of the first attempt to release a claim.
+pub(super) type ReleaseResult = oneshot::Receiver<Result<(), Error>>;
 
 /// The ownership of a claim's node.
 #[derive(Debug)]
@@ -349,7 +354,7 @@ impl Claim {
                     ..Contents::default()
                 }),
             };
-            (lease, monitor)
+            (Arc::new(lease), monitor)
         });
         let claim = Self {
             claimer: Arc::clone(claimer),
@@ -359,6 +364,7 @@ impl Claim {
             history: item.history,
             defect,
             lease,
+            has_ended: AtomicBool::new(false),
         };
         (Arc::new(claim), items)
     }
@@ -511,43 +517,81 @@ impl Claim {
         let path = hold.path.as_str();
         Some(GuardWatcher::new(path, vec![hold.clone()], checks))
     }
-}
 
-impl Drop for Claim {
-    fn drop(&mut self) {
-        let Some((lease, monitor)) = self.lease.take() else {
-            return;
-        };
+    /// Ends a delivery without counting a failure. The caller must have dropped its clone of
+    /// [`deliveries`](Self::deliveries).
+    ///
+    /// If that was the node's last delivery, starts to release the claim and returns the result.
+    /// Dropping the claim would do that too, but a task that runs the work keeps it alive.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the claim was already lost, which the next consumer counts as a failure.
+    pub(super) fn give_back(&self) -> Result<Option<ReleaseResult>, Error> {
+        let was_last_unfinished = self.unfinished.fetch_sub(1, Ordering::Relaxed) == 1;
+        if let Some((lease, monitor)) = &self.lease
+            && let LockState::Lost(loss) = monitor.hold.watcher().state()
+        {
+            return Err(Error::lost(&lease.item_path, loss).with_hint(REDELIVERY_HINT));
+        }
+        if was_last_unfinished && Arc::strong_count(&self.deliveries) == 1 {
+            return Ok(self.end());
+        }
+        Ok(None)
+    }
+
+    /// Releases the claim in the background, and counts a failure if an item is unfinished.
+    ///
+    /// Returns `None` if there is no claim to release.
+    fn end(&self) -> Option<ReleaseResult> {
+        let (lease, monitor) = self.lease.as_ref()?;
+        if self.has_ended.swap(true, Ordering::Relaxed) {
+            return None;
+        }
         // The consumer knows of a lost claim, and may hold a new one on the same item.
         let is_lost = monitor.hold.mark_released() != LockState::Released
             || self.claimer.connection.state().session() != Some(lease.session);
         monitor.task.abort();
-        let (claimer, key) = (Arc::clone(&self.claimer), self.key.clone());
+        let claimer = Arc::clone(&self.claimer);
+        let lease = Arc::clone(lease);
+        let key = self.key.clone();
         let has_failed = self.unfinished.load(Ordering::Relaxed) > 0;
         // The release may have acks to write, so `flush` waits for it too.
         let permit = Arc::clone(&claimer.store.acks).try_acquire_owned();
         let pending = (claimer.pending_releases.subscribe(), permit);
+        let (result_tx, result_rx) = oneshot::channel();
         // If the runtime has shut down, the session ends soon, and the claim with it.
         self.claimer.runtime.spawn(async move {
             let policy = has_failed.then_some(claimer.store.options.redelivery);
-            let (is_released, history) = lease.release(policy).await;
+            let (released, history) = lease.release(policy).await;
             if !is_lost {
                 let _ = (claimer.released_tx).send((key, history.remaining_backoff(wall_ms())));
             }
-            if !is_released {
-                // Keep retrying, but let the session close with the application's last handle.
-                let (client, mut backoff) = (lease.client.downgrade(), backoff::Backoff::new());
-                let (nodes, token) = (lease.nodes.clone(), lease.token);
-                drop((claimer, lease, pending));
-                loop {
-                    tokio::time::sleep(backoff.next_delay()).await;
-                    let Some(client) = client() else { return };
-                    if try_delete(&client, &nodes, token).await {
-                        return;
-                    }
+            let is_refused = report_refusal(&lease.client, &lease.nodes, &released);
+            let _ = result_tx.send(released.map_err(|error| lease.to_error(error)));
+            if !is_refused {
+                return;
+            }
+            // Keep retrying, but let the session close with the application's last handle.
+            let (client, mut backoff) = (lease.client.downgrade(), backoff::Backoff::new());
+            let (nodes, token) = (lease.nodes.clone(), lease.token);
+            drop((claimer, lease, pending));
+            loop {
+                tokio::time::sleep(backoff.next_delay()).await;
+                let Some(client) = client() else { return };
+                let released = nodes.release(&client, token).await;
+                if !report_refusal(&client, &nodes, &released) {
+                    return;
                 }
             }
         });
+        Some(result_rx)
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.end();
     }
 }
 
@@ -559,7 +603,7 @@ impl Lease {
         Ok(stat.is_some_and(|stat| (stat.czxid, stat.version) == (node.czxid, node.version)))
     }
 
-    /// Converts a request error from [`Claim::finish`] into a recipe error.
+    /// Converts the error of a request on this claim into a recipe error.
     fn to_error(&self, error: zk_client::Error) -> Error {
         let path = &self.item_path;
         if error.is_no_node() || error.is_bad_version() {
@@ -576,18 +620,21 @@ impl Lease {
     }
 
     /// Deletes the claim, leaving a later claim on the same item intact. With a `policy`, counts a
-    /// failed delivery. Returns whether the claim is gone, and the history after that failure.
-    async fn release(&self, policy: Option<RedeliveryPolicy>) -> (bool, History) {
+    /// failed delivery. Returns the result, and the history after that failure.
+    async fn release(
+        &self,
+        policy: Option<RedeliveryPolicy>,
+    ) -> (Result<(), zk_client::Error>, History) {
         let (contents, mut history) = (self.contents.lock().await, History::default());
         let mut is_released = contents.is_released;
         if !is_released && (policy.is_some() || contents.has_unwritten_acks) {
             let updated = self.update_item(&contents, policy, &mut history).await;
             is_released = updated.inspect_err(log_uncounted).unwrap_or(false);
         }
-        (
-            is_released || try_delete(&self.client, &self.nodes, self.token).await,
-            history,
-        )
+        if is_released {
+            return (Ok(()), history);
+        }
+        (self.nodes.release(&self.client, self.token).await, history)
     }
 
     /// Writes the acks and the failure to the item node and deletes the claim, in one transaction.
@@ -623,14 +670,17 @@ impl Lease {
     }
 }
 
-/// Deletes a claim's nodes. Reports the error and returns `false` if the server refuses.
-async fn try_delete(client: &Client, nodes: &ClaimNodes, token: Zxid) -> bool {
-    // Otherwise the session has ended, and the claim with it.
-    let Err(AttemptError::Request(error)) = nodes.release(client, token).await.map_err(Into::into)
-    else {
-        return true;
+/// Reports the error and returns `true` if the server has refused to delete a claim's nodes.
+fn report_refusal(
+    client: &Client,
+    nodes: &ClaimNodes,
+    released: &Result<(), zk_client::Error>,
+) -> bool {
+    // After any other error, the session has ended, and the claim with it.
+    let Err(AttemptError::Request(error)) = released.clone().map_err(Into::into) else {
+        return false;
     };
     let context = "failed to release a queue claim, which blocks its item; retrying";
     client.report_background_error(context, Error::from_client(&nodes.claim, error));
-    false
+    true
 }

@@ -3,6 +3,7 @@
 //! The task performs the steps that [`backlog`](super::backlog) chooses, one at a time, and passes
 //! claimed items to the consumer through a [`PrefetchBuffer`].
 
+use std::collections::VecDeque;
 use std::fmt;
 use std::future::poll_fn;
 use std::marker::PhantomData;
@@ -11,6 +12,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
+use futures_util::future::join_all;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::coop;
 use zk_client::__private::ClientExt as _;
@@ -23,7 +25,7 @@ use super::claim::{Claim, ClaimError, Claimed, Claimer, TakeResult, in_doubt_err
 use super::claim_nodes::abandoned_owners;
 use super::delivery::Delivery;
 use super::names::ItemKey;
-use super::prefetch_buffer::{PrefetchBuffer, TaskExitGuard};
+use super::prefetch_buffer::{Polled, PrefetchBuffer, TaskExitGuard};
 use super::redelivery::{Backoff, History, wall_ms};
 use super::serializer::{Deserializer, Serializer};
 use super::store::{ItemStore, list_children};
@@ -58,7 +60,8 @@ impl Source {
 
 /// A stream that yields a queue's items as they become available.
 ///
-/// Created by the queue's `consume` method.
+/// Created by the queue's `consume` method. To receive items from several queues, use
+/// [`merge`](Self::merge).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -118,16 +121,52 @@ impl Source {
 #[must_use = "the consumer stops when it is dropped"]
 #[doc(alias = "BlockingQueueConsumer")]
 pub struct QueueConsumer<T = Bytes> {
-    consumer: Consumer,
+    /// Never empty.
+    consumers: RoundRobin,
     item: PhantomData<fn() -> T>,
 }
 
 impl<T: Send + 'static> QueueConsumer<T> {
     pub(super) fn start(source: Source, at_most_once: bool) -> Self {
         Self {
-            consumer: Consumer::start(source, at_most_once),
+            consumers: RoundRobin([Consumer::start(source, at_most_once)].into()),
             item: PhantomData,
         }
+    }
+
+    /// Combines two consumers into one that claims only one item at a time.
+    ///
+    /// The result takes items from the non-empty queues in turn. The queues can be of different
+    /// kinds, and each keeps its own options, such as its delivery limit and
+    /// [prefetch](super::QueueBuilder::prefetch). [`Delivery::queue_path`] shows where an item came
+    /// from. The stream ends once it has ended for every queue.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = zk_server_lite::ZkServer::start().await?;
+    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
+    /// use zk_recipes::DistributedQueue;
+    ///
+    /// let pictures = DistributedQueue::new(&client, "/pictures")?;
+    /// let videos = DistributedQueue::new(&client, "/videos")?;
+    /// videos.put("17.mp4").await?;
+    ///
+    /// let mut consumer = pictures.consume().merge(videos.consume());
+    /// let job = consumer.next().await.ok_or("the client is closed")??;
+    /// assert_eq!(job.queue_path(), videos.path());
+    /// job.ack().await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// Prefer this to a `select!` over two consumers, which claims an item from both and
+    /// [keeps](Self::next) the unused one from other workers.
+    ///
+    /// While it claims an item from one queue, the consumer yields nothing from the others. If the
+    /// queues use different clients, an outage of one can therefore stall all of them.
+    pub fn merge(mut self, mut other: Self) -> Self {
+        self.consumers.0.append(&mut other.consumers.0);
+        self
     }
 
     /// Waits for the next item, or returns `None` once the consumer has stopped.
@@ -136,19 +175,20 @@ impl<T: Send + 'static> QueueConsumer<T> {
     ///
     /// Cancel safe. If an item is available, the consumer fetches it for the next call, so calls
     /// make progress however briefly they are polled. It releases that item after one second, plus
-    /// twice the time that the caller took to return for the previous one.
+    /// twice the time that the caller took to return for the previous one. If the process crashes
+    /// before that, the crash counts as a failed [attempt](Delivery::attempt) for the item.
     ///
     /// An at-most-once consumer has removed the item from the queue, and keeps it for the next call
     /// or for [`close`](Self::close). A call that is canceled on an empty queue removes nothing.
     pub async fn next(&mut self) -> Option<Result<Delivery<T>, Error>> {
-        poll_fn(|cx| self.consumer.poll(cx)).await.map(typed)
+        poll_fn(|cx| self.consumers.poll(cx)).await.map(typed)
     }
 
     /// Stops the consumer and returns the items and errors that would otherwise be lost.
     ///
     /// The result contains any errors that [`next`](Self::next) has not yet returned. For an
     /// at-most-once consumer, it also contains items that were removed from the queue but not yet
-    /// delivered. The caller should process or [requeue](Delivery::requeue) these items. Claims on
+    /// delivered. The caller should process or [release](Delivery::release) these items. Claims on
     /// prefetched items are released. After this call, `next` returns `None`.
     ///
     /// Call this before closing the client. Otherwise, each claim that is still held counts as a
@@ -164,22 +204,26 @@ impl<T: Send + 'static> QueueConsumer<T> {
     ///
     /// Cancel safe. If the future is dropped or fails, call this method again to get the items.
     pub fn close(&mut self) -> Operation<'_, Vec<Result<Delivery<T>, Error>>> {
-        self.consumer.close().and_then(typed_all)
+        self.consumers.close().and_then(typed_all)
     }
 }
 
 impl<T: Send + 'static> futures_core::Stream for QueueConsumer<T> {
     type Item = Result<Delivery<T>, Error>;
 
-    fn poll_next(self: std::pin::Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        Poll::Ready(ready!(self.consumer.poll(cx)).map(typed))
+    fn poll_next(
+        mut self: std::pin::Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Self::Item>> {
+        Poll::Ready(ready!(self.consumers.poll(cx)).map(typed))
     }
 }
 
 impl<T> fmt::Debug for QueueConsumer<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let paths = self.consumers.0.iter().map(|consumer| &consumer.store.path);
         f.debug_struct("QueueConsumer")
-            .field("path", &self.consumer.store.path)
+            .field("paths", &Vec::from_iter(paths))
             .finish_non_exhaustive()
     }
 }
@@ -202,7 +246,54 @@ pub(super) fn typed_all<T: 'static>(
     Ok(items)
 }
 
-/// A [`QueueConsumer`] without its item type.
+/// The consumers of several queues, of which only one claims an item at a time.
+///
+/// The consumer at the front has the turn. It keeps it until it has yielded something or has
+/// nothing to claim, even if the call that requested the item is canceled.
+#[derive(Default)]
+pub(super) struct RoundRobin(pub(super) VecDeque<Consumer>);
+
+impl RoundRobin {
+    /// Polls for the next item or error. Returns `None` if every consumer has stopped.
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Received>> {
+        let budget = ready!(coop::poll_proceed(cx));
+        let mut is_any_running = false;
+        for _ in 0..self.0.len() {
+            match self.0[0].buffer.poll(cx) {
+                Polled::Ready(received) => {
+                    self.0.rotate_left(1);
+                    budget.made_progress();
+                    return Poll::Ready(Some(received));
+                }
+                Polled::Requested => return Poll::Pending,
+                Polled::Empty => is_any_running = true,
+                Polled::Stopped => {}
+            }
+            self.0.rotate_left(1);
+        }
+        if is_any_running {
+            return Poll::Pending;
+        }
+        budget.made_progress();
+        Poll::Ready(None)
+    }
+
+    /// Like [`stop`](Self::stop), within the shutdown timeout. There must be a consumer.
+    fn close(&self) -> Operation<'_, Vec<Received>> {
+        let store = &self.0[0].store;
+        Operation::shutdown(&store.user_client, store.path.as_str(), async {
+            Ok(self.stop().await)
+        })
+    }
+
+    /// Stops every consumer, and returns the errors and the removed items that remain.
+    pub(super) async fn stop(&self) -> Vec<Received> {
+        join_all(self.0.iter().map(Consumer::stop)).await;
+        self.0.iter().flat_map(Consumer::take_leftovers).collect()
+    }
+}
+
+/// The consumer of one queue, without its item type.
 pub(super) struct Consumer {
     pub(super) buffer: Arc<PrefetchBuffer>,
     pub(super) store: Arc<ItemStore>,
@@ -245,29 +336,15 @@ impl Consumer {
         }
     }
 
-    fn poll(&self, cx: &mut Context<'_>) -> Poll<Option<Received>> {
-        let budget = ready!(coop::poll_proceed(cx));
-        let next = ready!(self.buffer.poll(cx, &mut true));
-        budget.made_progress();
-        Poll::Ready(next)
-    }
-
-    fn close(&self) -> Operation<'_, Vec<Received>> {
-        Operation::shutdown(&self.store.user_client, self.store.path.as_str(), async {
-            self.stop().await;
-            Ok(self.take_leftovers().collect())
-        })
-    }
-
     /// Stops claiming items, and waits until the undelivered ones are released.
-    pub(super) async fn stop(&self) {
+    async fn stop(&self) {
         self.buffer.close();
         poll_fn(|cx| self.buffer.poll_stopped(cx)).await;
         self.pending_releases.closed().await;
     }
 
     /// Returns the errors and removed items that remain after [`stop`](Self::stop).
-    pub(super) fn take_leftovers(&self) -> impl Iterator<Item = Received> {
+    fn take_leftovers(&self) -> impl Iterator<Item = Received> {
         let errors = self.buffer.take_errors().into_iter().map(Err);
         errors.chain(self.buffer.drain().into_iter().map(Ok))
     }

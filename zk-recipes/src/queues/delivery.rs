@@ -12,6 +12,7 @@ use futures_util::future::{FutureExt as _, maybe_done};
 use tokio::task::coop;
 use tracing::{Instrument as _, Span};
 use zk_client::__private::{BoxFuture, ClientExt as _};
+use zk_client::{Outcome, ZPath};
 
 use super::claim::{Claim, REDELIVERY_HINT};
 use super::names::ItemKey;
@@ -52,12 +53,12 @@ const MOVE_FAILED_MESSAGE: &str =
 /// # Ok(()) }
 /// ```
 ///
-/// No other consumer receives the item while this value exists and the session is alive. If the
-/// delivery is dropped without calling [`ack`](Self::ack), the item is released. It keeps its
-/// position in the queue and is redelivered after a
-/// [backoff](super::QueueBuilder::redelivery_backoff). If the process dies, the item is released
-/// when the session expires. Items can therefore be delivered more than once, so processing must be
-/// idempotent.
+/// No other consumer receives the item while this value exists and the session is alive. Dropping
+/// the delivery counts as a failed [attempt](Self::attempt): the item keeps its position in the
+/// queue and is redelivered after a [backoff](super::QueueBuilder::redelivery_backoff). To give an
+/// item back without a failure, call [`release`](Self::release). If the process dies, the item is
+/// redelivered when the session expires. Items can therefore be delivered more than once, so
+/// processing must be idempotent.
 ///
 /// An item from [`consume_at_most_once`](super::DistributedQueue::consume_at_most_once) has already
 /// been removed from the queue, and is lost if it is dropped.
@@ -88,13 +89,14 @@ struct Receipt {
     data: Bytes,
     /// Set once the application has received the item.
     activity: Option<Box<Activity>>,
-    _alive: Arc<()>,
+    alive: Arc<()>,
 }
 
 /// How the application finishes a delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Action {
     Ack,
+    Release,
     Requeue,
     DeadLetter,
 }
@@ -106,7 +108,7 @@ impl Delivery<AnyValue> {
             index,
             data,
             activity: None,
-            _alive: Arc::clone(&claim.deliveries),
+            alive: Arc::clone(&claim.deliveries),
         };
         Self { item, receipt }
     }
@@ -174,8 +176,9 @@ impl<T> Delivery<T> {
     /// Returns the number of this delivery attempt, starting at 1.
     ///
     /// An attempt fails if the delivery is requeued or dropped, or if its claim is lost. That
-    /// includes the first claim on a prefetched item. The count is stored with the item, so it
-    /// holds across consumers and processes, with these exceptions:
+    /// includes the first claim on a prefetched item. A [release](Self::release) does not count.
+    /// The count is stored with the item, so it holds across consumers and processes, with these
+    /// exceptions:
     ///
     /// * Curator's consumers do not count attempts, and reset the count when they requeue an item.
     /// * Items from one call to Curator's `putMulti` share a count until they are requeued.
@@ -190,6 +193,11 @@ impl<T> Delivery<T> {
     /// Returns the item's serialized payload.
     pub fn data(&self) -> &Bytes {
         &self.receipt.data
+    }
+
+    /// Returns the path of the queue, or of the shard, that the item came from.
+    pub fn queue_path(&self) -> ZPath<'_> {
+        self.receipt.claim.claimer.store.path()
     }
 
     /// Returns the name of the item's node.
@@ -360,6 +368,67 @@ impl<T> Delivery<T> {
         self.receipt.ack_in_background();
     }
 
+    /// Gives the item back without counting an [attempt](Self::attempt), for example because the
+    /// worker is shutting down.
+    ///
+    /// The item keeps its position, and any consumer can claim it at once, including this one. Stop
+    /// working on it first. If processing has failed, [requeue](Self::requeue) or drop the delivery
+    /// instead, so that the backoff and the delivery limit apply.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = zk_server_lite::ZkServer::start().await?;
+    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
+    /// # async fn encode(_video: &[u8]) { std::future::pending().await }
+    /// # let shutdown = async {};
+    /// # let jobs = zk_recipes::DistributedQueue::new(&client, "/jobs")?;
+    /// # jobs.put("17.mp4").await?;
+    /// # let mut consumer = jobs.consume();
+    /// let job = consumer.next().await.ok_or("the client is closed")??;
+    /// let finished = tokio::select! {
+    ///     result = job.run(encode(job.data())) => Some(result?),
+    ///     () = shutdown => None,
+    /// };
+    /// match finished {
+    ///     Some(()) => job.ack().await?,
+    ///     None => job.release().await?,
+    /// }
+    /// # assert_eq!(consumer.next().await.ok_or("closed")??.attempt(), 1);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// There are two exceptions:
+    ///
+    /// * Items from one call to Curator's `putMulti` share a claim. They return to the queue when
+    ///   the last of their deliveries ends, including those that the consumer has not yielded yet.
+    ///   This call does not wait for that, but the consumer's
+    ///   [`close`](super::QueueConsumer::close) does, once you hold none of them.
+    /// * An item from an at-most-once consumer has already been removed, so it goes to the back.
+    ///
+    /// # Errors
+    ///
+    /// * [`Lost`](crate::error::ErrorKind::Lost) if the claim was lost first. The item will be
+    ///   redelivered, but the attempt may count.
+    /// * [`Request`](crate::error::ErrorKind::Request) if the server rejects the request, or is
+    ///   still [unreachable](Error::is_unreachable) after the
+    ///   [shutdown timeout](Operation#shutdown). The release continues in the background. If the
+    ///   session ends first, the attempt counts.
+    ///
+    /// For an at-most-once consumer, see [`requeue`](Self::requeue).
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe. The release starts immediately, and continues in the background.
+    ///
+    /// # Panics
+    ///
+    /// For an at-most-once consumer, panics if called outside a tokio runtime.
+    #[doc(alias("abandon", "unget"))]
+    pub fn release(self) -> Operation<'static, ()> {
+        self.receipt.release()
+    }
+
     /// Counts a failed attempt, and atomically moves the item to the end of the queue.
     ///
     /// The item keeps its id, priority or due time, and is placed after all other items with the
@@ -388,8 +457,8 @@ impl<T> Delivery<T> {
 
     /// Atomically moves the item to the dead-letter queue.
     ///
-    /// Use this for items that cannot be processed. See
-    /// [`dead_letter_path`](super::QueueBuilder::dead_letter_path).
+    /// Use this for items that cannot be processed. Read them with the queue's
+    /// [`dead_letters`](super::DistributedQueue::dead_letters) method.
     ///
     /// # Errors
     ///
@@ -410,6 +479,7 @@ impl Receipt {
         if let Some(activity) = self.activity.take() {
             activity.finish(match action {
                 Action::Ack => "ack",
+                Action::Release => "release",
                 Action::Requeue => "requeue",
                 Action::DeadLetter => "dead_letter",
             });
@@ -446,6 +516,23 @@ impl Receipt {
         });
     }
 
+    fn release(mut self) -> Operation<'static, ()> {
+        if !self.claim.is_at_least_once() {
+            return self.finish(Action::Release);
+        }
+        self.report(Action::Release);
+        drop(self.alive);
+        let release = self.claim.give_back();
+        let store = &self.claim.claimer.store;
+        let path = store.item_path(&self.claim.key).to_string();
+        Operation::shutdown(&store.user_client, path.clone(), async move {
+            match release? {
+                Some(result) => result.await.map_err(|_| runtime_shutdown_error(path))?,
+                None => Ok(()),
+            }
+        })
+    }
+
     fn finish(mut self, action: Action) -> Operation<'static, ()> {
         self.report(action);
         let store = Arc::clone(&self.claim.claimer.store);
@@ -462,11 +549,16 @@ impl Receipt {
             BackgroundResult::new(&client, MOVE_FAILED_MESSAGE, moved.await)
         });
         Operation::detached(&store.user_client, path.clone(), async move {
-            let closed =
-                || Error::new(path, ErrorKind::Closed).with_outcome(zk_client::Outcome::Unknown);
-            task.await.map_err(|_| closed())?.into_result()
+            task.await
+                .map_err(|_| runtime_shutdown_error(path))?
+                .into_result()
         })
     }
+}
+
+/// Returns the error for a write whose background task was dropped.
+fn runtime_shutdown_error(path: String) -> Error {
+    Error::new(path, ErrorKind::Closed).with_outcome(Outcome::Unknown)
 }
 
 /// The supervisor that keeps a claim, and stops work before another consumer can claim the item.
@@ -540,6 +632,8 @@ async fn apply(
     let is_exhausted = history.is_some_and(|history| policy.is_exhausted(history));
     let target = match history {
         _ if action == Action::Ack => None,
+        // Only an at-most-once item is moved when it is released.
+        _ if action == Action::Release => Some((&store.path, claim.history)),
         Some(history) if !is_exhausted => Some((&store.path, history)),
         _ => Some((&store.dead_letter_path, History::default())),
     };

@@ -32,6 +32,8 @@ macro_rules! common_methods {
         ///
         /// A consumer may already be processing the item.
         ///
+        /// The result [may be stale](crate#stale-reads).
+        ///
         /// # Errors
         ///
         /// * [`Closed`](crate::error::ErrorKind::Closed) if the client is closed.
@@ -52,6 +54,8 @@ macro_rules! common_methods {
         ///
         /// Sends one request per item. Unreadable nodes are skipped.
         ///
+        /// The result [may be stale](crate#stale-reads).
+        ///
         /// # Errors
         ///
         /// See [`peek`](Self::peek).
@@ -67,6 +71,9 @@ macro_rules! common_methods {
         ///
         /// This counts the children of the queue's path, whether or not they are valid items.
         ///
+        /// The result [may be stale](crate#stale-reads). To confirm that the queue is empty, call
+        /// [`is_empty`](Self::is_empty).
+        ///
         /// # Errors
         ///
         /// See [`peek`](Self::peek).
@@ -80,6 +87,9 @@ macro_rules! common_methods {
         }
 
         /// Returns `true` if the queue contains no items.
+        ///
+        /// Before it returns `true`, this syncs and checks again, so it sees every put that has
+        /// returned on any client. See [Stale reads](crate#stale-reads).
         ///
         /// # Errors
         ///
@@ -241,6 +251,24 @@ macro_rules! queue {
             /// disabled.
             pub fn consume_at_most_once(&self) -> QueueConsumer<T> {
                 QueueConsumer::start(self.source(), true)
+            }
+
+            /// Returns a handle to the queue that holds this queue's dead letters.
+            ///
+            /// It has the same kind and format as this queue, so items keep their priority, id or
+            /// due time. Its other options are the defaults, and attempt counts start over.
+            ///
+            /// A consumer moves an item that it cannot decode on to that queue's own dead-letter
+            /// queue. To inspect such items without moving them, use
+            /// [`peek_many`](Self::peek_many), or read the nodes if they are malformed.
+            #[must_use]
+            pub fn dead_letters(&self) -> Self {
+                let raw = QueueBuilder::<$queue>::dead_letters_of(&self.shared.store);
+                Self {
+                    shared: raw.shared,
+                    failures: raw.failures,
+                    serializer: self.serializer.clone(),
+                }
             }
 
             fn put_with_prefix(
@@ -472,7 +500,8 @@ impl<T: Send + 'static> DistributedIdQueue<T> {
 
     /// Removes all items with the given id and returns the number removed.
     ///
-    /// Items that a consumer has claimed are not removed.
+    /// This [sees](crate#stale-reads) every put that has returned on any client. Items that a
+    /// consumer has claimed are not removed.
     ///
     /// # Errors
     ///

@@ -37,7 +37,7 @@ pub(super) struct State {
     /// Whether the background task knows of an item that it could claim.
     has_candidates: bool,
     waker: Option<Waker>,
-    pub(super) is_requested: bool,
+    is_requested: bool,
     /// When a request was served, if the consumer has not been polled since.
     served_at: Option<Duration>,
     /// See [`Demand::pickup_delay`].
@@ -48,6 +48,17 @@ pub(super) struct State {
     pub(super) is_closed: bool,
     /// Whether the background task has stopped. If so, no more items will be added to the buffer.
     has_task_exited: bool,
+}
+
+/// The result of [`PrefetchBuffer::poll`].
+pub(super) enum Polled {
+    Ready(Result<Delivery<AnyValue>, Error>),
+    /// The task is claiming an item. It wakes the caller when it succeeds or runs out of items.
+    Requested,
+    /// There is nothing to claim. The task wakes the caller when that changes.
+    Empty,
+    /// The task has exited, and the buffer is empty.
+    Stopped,
 }
 
 impl PrefetchBuffer {
@@ -89,6 +100,13 @@ impl PrefetchBuffer {
         self.state.lock()
     }
 
+    /// Returns `true` if the buffer will never yield anything again.
+    #[cfg(feature = "queue-sharder")]
+    pub(super) fn is_exhausted(&self) -> bool {
+        let state = self.state();
+        state.has_task_exited && state.ready.is_empty() && state.errors.is_empty()
+    }
+
     pub(super) fn now(&self) -> Duration {
         self.started.elapsed()
     }
@@ -111,15 +129,8 @@ impl PrefetchBuffer {
         }
     }
 
-    /// Returns the next item or error, or requests one if `*may_request` is set.
-    ///
-    /// A request clears `*may_request`. This lets a caller wait on several consumers while only one
-    /// of them claims an item.
-    pub(super) fn poll(
-        &self,
-        cx: &Context<'_>,
-        may_request: &mut bool,
-    ) -> Poll<Option<Result<Delivery<AnyValue>, Error>>> {
+    /// Returns the next item or error. If there is none, requests an item if the task knows of one.
+    pub(super) fn poll(&self, cx: &Context<'_>) -> Polled {
         let mut state = self.state();
         (state.is_requested, state.last_poll) = (false, self.now());
         if let Some(served_at) = state.served_at.take() {
@@ -128,7 +139,7 @@ impl PrefetchBuffer {
                 (state.last_poll - served_at).min(4 * state.pickup_delay + IDLE_TIMEOUT);
         }
         if let Some(error) = state.errors.pop_front() {
-            return Poll::Ready(Some(Err(error)));
+            return Polled::Ready(Err(error));
         }
         while let Some((_, mut delivery)) = state.ready.pop_first() {
             if delivery.is_lost() {
@@ -136,17 +147,18 @@ impl PrefetchBuffer {
             }
             delivery.mark_delivered();
             self.wake_task.notify_one();
-            return Poll::Ready(Some(Ok(delivery)));
+            return Polled::Ready(Ok(delivery));
         }
         if state.has_task_exited {
-            return Poll::Ready(None);
+            return Polled::Stopped;
         }
         state.waker = Some(cx.waker().clone());
-        if state.has_candidates && std::mem::take(may_request) {
-            state.is_requested = true;
-            self.wake_task.notify_one();
+        if !state.has_candidates {
+            return Polled::Empty;
         }
-        Poll::Pending
+        state.is_requested = true;
+        self.wake_task.notify_one();
+        Polled::Requested
     }
 
     pub(super) fn push(&self, deliveries: Vec<Delivery<AnyValue>>) {

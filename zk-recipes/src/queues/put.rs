@@ -394,7 +394,7 @@ impl Shared {
     }
 
     pub(super) fn is_empty(&self) -> Operation<'_, bool> {
-        self.read(async { Ok(self.store.len().await? == 0) })
+        self.read(self.store.is_empty())
     }
 
     pub(super) fn remove(&self, id: &str) -> Operation<'_, u32> {

@@ -17,13 +17,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_core::Stream;
 use tokio::sync::watch;
-use tokio::task::coop;
 use zk_client::__private::ClientExt as _;
 use zk_client::__private::protected::random_id;
 use zk_client::{Client, IntoPath, OneshotWatch, ZPath, ZPathBuf};
 
 use super::builder::{Queue, QueueBuilder, RawQueue};
-use super::consumer::{Consumer, Received, Source, typed, typed_all};
+use super::consumer::{Consumer, Received, RoundRobin, Source, typed, typed_all};
 use super::delivery::Delivery;
 use super::kinds::DistributedQueue;
 use super::store::create_path;
@@ -179,6 +178,8 @@ impl<Q: Queue> QueueSharder<Q> {
     }
 
     /// Returns all currently known shards.
+    ///
+    /// The result [may be stale](crate#stale-reads).
     #[doc(alias("getQueuePaths", "getShardQty"))]
     pub fn queues(&self) -> Vec<Q> {
         let shards = self.sharder.shards.borrow();
@@ -239,8 +240,7 @@ impl Sharder {
             client: self.client.clone(),
             path: self.path.clone(),
             changes: Some(changes),
-            consumers: Vec::new(),
-            next_index: 0,
+            consumers: RoundRobin::default(),
         }
     }
 }
@@ -564,16 +564,14 @@ struct ShardConsumers {
     client: Client,
     path: ZPathBuf,
     changes: Option<ShardChanges>,
-    consumers: Vec<Consumer>,
-    /// The index of the consumer to poll first.
-    next_index: usize,
+    consumers: RoundRobin,
 }
 
 impl<T> fmt::Debug for ShardedConsumer<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ShardedConsumer")
             .field("path", &self.consumers.path)
-            .field("shards", &self.consumers.consumers.len())
+            .field("shards", &self.consumers.consumers.0.len())
             .finish_non_exhaustive()
     }
 }
@@ -608,11 +606,7 @@ impl ShardConsumers {
         let (changes, consumers) = (&mut self.changes, &self.consumers);
         Operation::shutdown(&self.client, self.path.as_str(), async move {
             *changes = None;
-            futures_util::future::join_all(consumers.iter().map(Consumer::stop)).await;
-            Ok(consumers
-                .iter()
-                .flat_map(Consumer::take_leftovers)
-                .collect())
+            Ok(consumers.stop().await)
         })
     }
 
@@ -624,46 +618,26 @@ impl ShardConsumers {
                 self.changes = None;
                 break;
             };
+            let consumers = &mut self.consumers.0;
+            // A consumer that has stopped with an error gets another try.
+            consumers.retain(|consumer| !consumer.buffer.is_exhausted());
             for source in sources {
-                if (self.consumers.iter()).all(|it| it.store.path != source.store.path) {
-                    self.consumers.push(Consumer::start(source, false));
+                if consumers
+                    .iter()
+                    .all(|consumer| consumer.store.path != source.store.path)
+                {
+                    consumers.push_back(Consumer::start(source, false));
                 }
             }
-            if let Some(error) = error.filter(|_| self.consumers.is_empty()) {
+            if let Some(error) = error.filter(|_| consumers.is_empty()) {
                 return Poll::Ready(Some(Err(error)));
             }
         }
-        let (mut first, mut polled, mut may_request) = (self.next_index, 0, true);
-        while polled < self.consumers.len() {
-            let index = (first + polled) % self.consumers.len();
-            let could_request = may_request;
-            match self.consumers[index].buffer.poll(cx, &mut may_request) {
-                Poll::Ready(Some(item)) => {
-                    for consumer in &self.consumers {
-                        consumer.buffer.state().is_requested = false;
-                    }
-                    self.next_index = index + 1;
-                    return Poll::Ready(Some(item));
-                }
-                Poll::Ready(None) => {
-                    drop(self.consumers.remove(index));
-                    // The removal shifted the indices, so start over to make sure that every
-                    // remaining consumer registers the waker.
-                    (first, polled, may_request) = (index, 0, true);
-                }
-                Poll::Pending => {
-                    if could_request && !may_request {
-                        // Stay with this shard until its claim completes.
-                        self.next_index = index;
-                    }
-                    polled += 1;
-                }
-            }
+        match ready!(self.consumers.poll(cx)) {
+            // More shards may be added.
+            None if self.changes.is_some() => Poll::Pending,
+            next => Poll::Ready(next),
         }
-        if self.consumers.is_empty() && self.changes.is_none() {
-            return Poll::Ready(None);
-        }
-        Poll::Pending
     }
 }
 
@@ -671,10 +645,7 @@ impl<T: Send + 'static> Stream for ShardedConsumer<T> {
     type Item = Result<Delivery<T>, Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let budget = ready!(coop::poll_proceed(cx));
-        let next = ready!(self.consumers.poll(cx));
-        budget.made_progress();
-        Poll::Ready(next.map(typed))
+        Poll::Ready(ready!(self.consumers.poll(cx)).map(typed))
     }
 }
 

@@ -175,6 +175,9 @@ impl SimpleDistributedQueue {
 
     /// Removes and returns the first item, waiting up to `timeout` for one to arrive.
     ///
+    /// A timeout [can miss](crate#stale-reads) an item that was just put. To confirm that the queue
+    /// is empty, call [`is_empty`](Self::is_empty).
+    ///
     /// # Errors
     ///
     /// * [`TimedOut`](crate::error::ErrorKind::TimedOut) if the queue stays empty.
@@ -206,6 +209,9 @@ impl SimpleDistributedQueue {
     }
 
     /// Removes and returns the first item, or returns `None` if the queue is empty.
+    ///
+    /// `None` [may be stale](crate#stale-reads). To confirm that the queue is empty, call
+    /// [`is_empty`](Self::is_empty).
     ///
     /// # Errors
     ///
@@ -267,6 +273,13 @@ impl SimpleDistributedQueue {
     /// Panics if called outside a tokio runtime, or if the runtime's time driver is disabled.
     pub fn consume_at_most_once(&self) -> QueueConsumer {
         QueueConsumer::start(self.source(), true)
+    }
+
+    /// Returns a handle to the queue that holds this queue's
+    /// [dead letters](super::Delivery::dead_letter).
+    #[must_use]
+    pub fn dead_letters(&self) -> Self {
+        QueueBuilder::dead_letters_of(&self.shared.store)
     }
 
     /// Removes the first item. If the queue is empty, waits until `deadline`, if there is one.

@@ -21,6 +21,7 @@ use super::names::{self, ItemKey, Kind};
 use super::redelivery::{History, RedeliveryPolicy};
 use crate::error::{Error, ErrorKind, QueueError};
 use crate::operation::WriteFlag;
+use crate::session::ConnectionMonitor;
 use crate::znode::commit_marker::{CommitMarkers, commit_unmarked};
 use crate::znode::{MAX_DATA_BYTES, check_limit, child_path, create_if_absent, is_unreadable};
 
@@ -264,6 +265,23 @@ impl ItemStore {
         Ok(count.try_into().unwrap_or_default())
     }
 
+    pub(super) async fn is_empty(&self) -> Result<bool, Error> {
+        if self.len().await? > 0 {
+            return Ok(false);
+        }
+        self.sync()
+            .await
+            .map_err(|error| self.request_error(error))?;
+        Ok(self.len().await? == 0)
+    }
+
+    /// Makes later reads see the puts of other clients.
+    async fn sync(&self) -> Result<(), zk_client::Error> {
+        ConnectionMonitor::new(&self.client)
+            .sync(&self.client, self.path())
+            .await
+    }
+
     /// Lists the queue's items in queue order, without blocking the executor if there are many.
     pub(super) async fn list(&self) -> Result<Listing, zk_client::Error> {
         let (names, pzxid) = list_children(&self.client, &self.path).await?;
@@ -295,6 +313,7 @@ impl ItemStore {
             0 => self.request_error(error).with_outcome(Outcome::NotDone),
             _ => self.request_error(error).with_outcome(Outcome::Unknown),
         };
+        self.sync().await.map_err(|error| failed(error, 0))?;
         let listing = self.list().await.map_err(|error| failed(error, 0))?;
         for key in listing
             .keys

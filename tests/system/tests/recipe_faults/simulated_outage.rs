@@ -555,7 +555,7 @@ fn table() -> Vec<Case> {
         "queues/consumer": held c, (_delivery, mut r) = delivery(c).await? => r { close() => Shutdown, }
         "queues/delivery": held c, (r, _consumer) = delivery(c).await? => r {
             run(endless()) => Returns, ack() => Write,
-            requeue() => Write, dead_letter() => Write,
+            requeue() => Write, dead_letter() => Write, release() => Shutdown,
         }
         "queues/simple": handle c, r = SimpleDistributedQueue::new(c, PATH)? => r {
             put("x") => Write, put_all(["x"]) => Write, take() => Waits, take_timeout(SECOND) => Timed,

@@ -183,6 +183,10 @@ fn table() -> Vec<(&'static str, Row)> {
             filled(c, "/recipe/shard").await;
             let mut r = QueueSharder::<DistributedQueue>::builder(c, PATH).start()?.consume();
         } each item: (acked(r.next())) => data if data == item,
+        "merged queues": { let mut r = queue_at(c, "/empty").consume().merge(filled(c, PATH).await.consume()); }
+            each item: (acked(r.next())) => data if data == item,
+        "two merged queues with items": { let mut r = filled(c, "/other").await.consume().merge(filled(c, PATH).await.consume()); }
+            each _item: (acked(r.next())) => _,
         "simple consumer": { let mut r = filled_simple(c).await.consume_at_most_once(); }
             each item: (acked(r.next())) => data if data == item,
         "take": { let r = filled_simple(c).await; } each item: (r.take()) => Ok(data) if data == item,

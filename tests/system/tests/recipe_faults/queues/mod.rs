@@ -2,6 +2,7 @@
 
 mod errors;
 mod faults;
+mod simulated_attempts;
 mod simulated_chaos;
 mod simulated_cost;
 mod simulated_delivery;

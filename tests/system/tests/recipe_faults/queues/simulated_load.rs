@@ -30,7 +30,7 @@ fn numbers(count: usize) -> impl Iterator<Item = String> {
 }
 
 /// Adds one node with several items, as Curator's `putMulti` does.
-async fn put_multi(client: &Client, items: &[String]) {
+pub(super) async fn put_multi(client: &Client, items: &[String]) {
     let mut data = vec![0, 1, 0, 1];
     for item in items {
         data.push(1);
