@@ -154,6 +154,29 @@
 //! token](guard::FencingToken) there before the first read, and make every write conditional on
 //! it.
 //!
+//! # Stale reads
+//!
+//! A server answers reads from its own copy of the data. That copy lags the leader's, normally by
+//! milliseconds, and by seconds if the server is partitioned. A client always sees its own writes,
+//! but it can miss a write that has already returned on another client.
+//!
+//! Calls that wait for their turn or skip a write do not act on such a read. Locks and elections
+//! read after their own write. These calls [sync](zk_client::Client::sync) instead:
+//!
+//! * [`DistributedBarrier::wait`] and [`remove`](DistributedBarrier::remove)
+//! * A queue's [`is_empty`](DistributedQueue::is_empty), and an id queue's `remove`
+//! * Updates and deletes of atomic values, shared values, typed nodes and configurations
+//! * A transaction coordinator's `resume` and `unfinished`
+//! * The status and control of scheduled jobs and partitions
+//!
+//! Plain queries, such as `get`, `peek`, `leader` and `participants`, do not sync, and their
+//! documentation says so. Call `Client::sync` first if you need the latest state.
+//!
+//! On Apache ZooKeeper, a sync does not involve a quorum. A leader that has been replaced can take
+//! `syncLimit` ticks to notice, 10 seconds with the usual settings. Until then, it and its
+//! remaining followers reply to a sync without having the new leader's writes. If passing a barrier
+//! early would corrupt data, protect that data with a lock and its fencing token.
+//!
 //! # Cancellation
 //!
 //! Every acquire method is cancel safe. Its future can be dropped at any await point, for example

@@ -74,6 +74,10 @@ impl Client {
     /// the sync before starting the read. If the two are pipelined and the connection is lost
     /// between them, either may be retried without the other.
     ///
+    /// Apache ZooKeeper's leader replies to a sync without asking a quorum. If it has been replaced
+    /// and has not noticed yet, which can take `syncLimit` ticks, a read after the sync misses the
+    /// new leader's writes. Only a write that succeeds rules this out.
+    ///
     /// # Errors
     ///
     /// Returns `NOT_READ_ONLY` on a read-only server. Also fails on an invalid path or a connection

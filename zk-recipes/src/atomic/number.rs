@@ -48,6 +48,8 @@ macro_rules! atomic_number {
 
             /// Reads the current value, or returns zero if the node does not exist.
             ///
+            /// The result [may be stale](crate#stale-reads).
+            ///
             /// # Errors
             ///
             /// * [`InvalidCounter`](crate::error::ValueError::InvalidCounter) if the node's data is

@@ -160,6 +160,8 @@ impl DistributedAtomicValue {
 
     /// Reads the current value, or returns `None` if the node does not exist.
     ///
+    /// The result [may be stale](crate#stale-reads).
+    ///
     /// # Errors
     ///
     /// Returns [`Closed`](ErrorKind::Closed) if the client is closed, or
@@ -277,9 +279,11 @@ impl DistributedAtomicValue {
         let client = &self.inner.client;
         // Pipeline the sync and the read, so that they take one round trip.
         let read = async || {
-            let (synced, read) = tokio::join!(async { client.sync(self.path()).await }, async {
-                client.get_data(self.path()).send().await
-            });
+            let (synced, read) = tokio::join!(
+                biased;
+                client.sync(self.path()),
+                client.get_data(self.path()).send(),
+            );
             synced.and(read)
         };
         // A read-only server is partitioned from the quorum and rejects the sync, so retry in that

@@ -141,6 +141,8 @@ impl LeaderLatch {
 
     /// Reads the current leader from the server, or `None` if the election is empty.
     ///
+    /// The result [may be stale](crate#stale-reads).
+    ///
     /// # Errors
     ///
     /// The errors of the async [`leader`](crate::LeaderLatch::leader).
@@ -149,6 +151,8 @@ impl LeaderLatch {
     }
 
     /// Lists the participants in queue order.
+    ///
+    /// The result [may be stale](crate#stale-reads).
     ///
     /// # Errors
     ///

@@ -146,6 +146,8 @@ impl InterProcessMutex {
 
     /// Lists the holder and the waiters in queue order.
     ///
+    /// The result [may be stale](crate#stale-reads).
+    ///
     /// # Errors
     ///
     /// The errors of the async [`participants`](crate::InterProcessMutex::participants).

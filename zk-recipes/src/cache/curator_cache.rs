@@ -136,6 +136,9 @@ impl CuratorCache {
 
     /// Waits until the cache is fully loaded, either initially or after a connection loss.
     ///
+    /// A live cache [can still lag](crate#stale-reads) other clients' writes. Use
+    /// [`sync`](Self::sync) to wait for those.
+    ///
     /// # Errors
     ///
     /// * [`Request`](crate::error::ErrorKind::Request) if the server rejects the request for the
@@ -200,6 +203,8 @@ impl CuratorCache {
     }
 
     /// Returns the node at `path`, or `None` if it is not in the cache.
+    ///
+    /// The result [may be stale](crate#stale-reads), unless you call [`sync`](Self::sync) first.
     pub fn get<'p>(&self, path: impl IntoPath<'p>) -> Option<CachedNode> {
         let path = path.into_path();
         self.cache.watcher().with_tree(|tree| get(tree, &path))
@@ -209,6 +214,8 @@ impl CuratorCache {
     ///
     /// The result is empty if the node is not in the cache. To read many nodes, take a
     /// [`snapshot`](Self::snapshot) instead.
+    ///
+    /// The result [may be stale](crate#stale-reads), unless you call [`sync`](Self::sync) first.
     #[doc(alias = "getCurrentChildren")]
     pub fn children<'p>(&self, path: impl IntoPath<'p>) -> Vec<CachedNode> {
         let path = path.into_path();
@@ -220,6 +227,8 @@ impl CuratorCache {
     ///
     /// Taking a snapshot does not copy any nodes. The snapshot can be kept indefinitely, even after
     /// the cache has stopped.
+    ///
+    /// The result [may be stale](crate#stale-reads), unless you call [`sync`](Self::sync) first.
     #[doc(alias("stream", "getCurrentData"))]
     pub fn snapshot(&self) -> CacheSnapshot {
         CacheSnapshot {

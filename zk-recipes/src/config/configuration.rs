@@ -284,6 +284,9 @@ impl<T> Configuration<T> {
     }
 
     /// Returns the most recent valid value, or `None` if none has been loaded yet.
+    ///
+    /// The result [may be stale](crate#stale-reads), unlike that of
+    /// [`fetch_latest`](Self::fetch_latest).
     pub fn get(&self) -> Option<Arc<T>> {
         self.published.borrow().last_good.clone()
     }

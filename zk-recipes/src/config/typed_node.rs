@@ -117,6 +117,8 @@ impl<T, F: Format<T>> TypedNode<T, F> {
 
     /// Reads the current value, or returns `None` if the node does not exist.
     ///
+    /// The result [may be stale](crate#stale-reads).
+    ///
     /// # Errors
     ///
     /// * [`Deserialize`](ErrorKind::Deserialize) if the node does not hold a valid `T`.
@@ -255,6 +257,8 @@ impl<T, F: Format<T>> TypedNode<T, F> {
     ///
     /// Writes within one round trip are coalesced, but a node that was re-created always yields
     /// `None` first. Unread items are [buffered](Changes#buffering).
+    ///
+    /// The first item [may be stale](crate#stale-reads).
     #[doc(alias = "CachedModeledFramework")]
     pub fn changes(&self) -> Changes<Result<Option<T>, Error>>
     where

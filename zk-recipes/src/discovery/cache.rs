@@ -119,6 +119,9 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
     /// After the cache starts or the client reconnects, this waits for all registered instances to
     /// be loaded.
     ///
+    /// A live cache [can still lag](crate#stale-reads) other clients' writes. Use
+    /// [`sync`](Self::sync) to wait for those.
+    ///
     /// # Errors
     ///
     /// Same as [`CuratorCache::wait_live`](crate::cache::CuratorCache::wait_live).
@@ -167,6 +170,8 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
     /// Returns the cached instances, sorted by id.
     ///
     /// This does not contact the server, and the instances are shared rather than copied.
+    ///
+    /// The result [may be stale](crate#stale-reads), unless you call [`sync`](Self::sync) first.
     #[doc(alias = "getInstances")]
     pub fn instances(&self) -> Instances<T> {
         self.children.snapshots_now().0
@@ -188,6 +193,8 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
     /// Unread changes are [buffered](Changes#buffering).
     ///
     /// The stream keeps the cache running.
+    ///
+    /// The first item [may be stale](crate#stale-reads).
     #[doc(alias("ServiceCacheListener", "cacheChanged", "addListener"))]
     pub fn changes(&self) -> Changes<Result<ServiceChange<T>, Error>> {
         Changes::retrying(&self.client, self.subscribe(), next_change)

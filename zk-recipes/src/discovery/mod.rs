@@ -175,6 +175,8 @@ impl<T> ServiceDiscovery<T> {
     /// service's node immediately after its last instance is removed. As in Curator, only the
     /// first segment of a name such as `shop/web` is listed.
     ///
+    /// The result [may be stale](crate#stale-reads).
+    ///
     /// # Errors
     ///
     /// [`Closed`](ErrorKind::Closed) if the client is closed, or
@@ -237,6 +239,8 @@ impl<T: DeserializeOwned + Send> ServiceDiscovery<T> {
     /// different payload type, or is not readable by this client. Call [`instance`](Self::instance)
     /// to get the error for such a node.
     ///
+    /// The result [may be stale](crate#stale-reads).
+    ///
     /// # Errors
     ///
     /// * [`BadName`](ErrorKind::BadName) or [`BadPath`](ErrorKind::BadPath) if `name` is empty or
@@ -267,6 +271,8 @@ impl<T: DeserializeOwned + Send> ServiceDiscovery<T> {
     }
 
     /// Returns the service instance with the given id, or `None` if it is not registered.
+    ///
+    /// The result [may be stale](crate#stale-reads).
     ///
     /// # Errors
     ///

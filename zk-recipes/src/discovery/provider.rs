@@ -124,6 +124,8 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProvider<T> {
     /// The first call waits for the cache's initial load. Later calls return immediately, even
     /// while the client is disconnected.
     ///
+    /// The result [may be stale](crate#stale-reads).
+    ///
     /// # Errors
     ///
     /// * [`Request`](crate::error::ErrorKind::Request) if the server rejects the initial load. The
@@ -144,6 +146,8 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProvider<T> {
     }
 
     /// Returns all instances that [`instance`](Self::instance) can pick from, sorted by id.
+    ///
+    /// The result [may be stale](crate#stale-reads).
     ///
     /// # Errors
     ///

@@ -33,6 +33,8 @@ impl RecipeKind {
     /// Call this before acquiring a lock to check that no other kind of recipe uses the path. A
     /// different kind of recipe would ignore your lock.
     ///
+    /// The result [may be stale](crate#stale-reads).
+    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -394,6 +396,8 @@ impl Contenders {
     ///
     /// At most 1 MiB of node data is read, in queue order. A participant whose data does not fit
     /// has only its [`data_length`](Participant::data_length).
+    ///
+    /// The result [may be stale](crate#stale-reads).
     ///
     /// # Errors
     ///

@@ -409,6 +409,8 @@ macro_rules! candidate {
             /// reads every participant's node; [`leader`](Self::leader) and
             /// [`position`](Self::position) do not.
             ///
+            /// The result [may be stale](crate#stale-reads).
+            ///
             /// # Errors
             ///
             /// * [`Closed`](crate::error::ErrorKind::Closed) if the client is closed.
@@ -428,6 +430,8 @@ macro_rules! candidate {
             }
 
             /// Returns the current leader, or `None` if there is no leader.
+            ///
+            /// The result [may be stale](crate#stale-reads).
             ///
             /// # Errors
             ///
@@ -460,6 +464,8 @@ macro_rules! candidate {
 
             /// Returns a human-readable report of the participants and any other nodes under the
             /// election path.
+            ///
+            /// The result [may be stale](crate#stale-reads).
             ///
             /// # Errors
             ///

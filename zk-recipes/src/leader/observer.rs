@@ -66,6 +66,8 @@ impl LeaderObserver {
 
     /// Returns the current leader, or `None` if there is no leader.
     ///
+    /// The result [may be stale](crate#stale-reads).
+    ///
     /// # Errors
     ///
     /// * [`Closed`](crate::error::ErrorKind::Closed) if the client is closed.
@@ -84,6 +86,8 @@ impl LeaderObserver {
     ///
     /// The stream yields `Ok(None)` when there is no leader, and survives connection loss and
     /// session expiry. Unread changes are [buffered](Changes#buffering).
+    ///
+    /// The first item [may be stale](crate#stale-reads).
     pub fn changes(&self) -> Changes<Result<Option<Participant>, Error>> {
         let source = Source {
             queue: Arc::clone(&self.queue),

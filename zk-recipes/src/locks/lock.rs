@@ -419,6 +419,8 @@ macro_rules! acquiring {
             ///
             /// The list is a snapshot. It is not updated when participants join or leave.
             ///
+            /// The result [may be stale](crate#stale-reads).
+            ///
             /// # Errors
             ///
             /// * [`Closed`](crate::error::ErrorKind::Closed) if the client is closed.
@@ -441,6 +443,8 @@ macro_rules! acquiring {
             ///
             /// The report shows which participant blocks each waiter, and lists any other nodes
             /// under the path.
+            ///
+            /// The result [may be stale](crate#stale-reads).
             ///
             /// # Errors
             ///

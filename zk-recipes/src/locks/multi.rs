@@ -70,6 +70,8 @@ impl LockMember {
     ///
     /// Each entry is a point-in-time snapshot.
     ///
+    /// The result [may be stale](crate#stale-reads).
+    ///
     /// # Errors
     ///
     /// Same as the `participants` method of the underlying lock.

@@ -93,6 +93,8 @@ impl Group {
     /// A member whose process was killed remains listed until its session expires. A member that
     /// this client cannot read is skipped, and a warning is logged.
     ///
+    /// The result [may be stale](crate#stale-reads).
+    ///
     /// # Errors
     ///
     /// * [`Closed`](crate::error::ErrorKind::Closed) if the client is closed.
@@ -124,6 +126,8 @@ impl Group {
     ///
     /// Each stream has its own cache of the group, which starts when the stream is first polled.
     /// It does not keep a [`GroupMember`] in the group.
+    ///
+    /// The first item [may be stale](crate#stale-reads).
     pub fn changes(&self) -> Changes<Result<GroupChange, Error>> {
         Changes::retrying(&self.client, (self.clone(), None), next_change)
     }

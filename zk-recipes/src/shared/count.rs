@@ -76,6 +76,8 @@ impl SharedCount {
 
     /// Reads the current count and its version.
     ///
+    /// The result [may be stale](crate#stale-reads).
+    ///
     /// # Errors
     ///
     /// * [`InvalidCounter`](crate::error::ValueError::InvalidCounter) if the node holds fewer than

@@ -114,6 +114,8 @@ impl SharedValue {
 
     /// Reads the current value and its version.
     ///
+    /// The result [may be stale](crate#stale-reads).
+    ///
     /// # Errors
     ///
     /// Returns [`Closed`](ErrorKind::Closed) if the client is closed, or

@@ -168,6 +168,7 @@ impl TransactionCoordinator {
             async move {
                 self.store.check_name(id)?;
                 ensure_term(&self.store, &self.term).await?;
+                self.store.sync().await?;
                 let read = self.store.read(id).await?;
                 Ok(read.map(|(record, _)| Transaction::new(&self.store, id, &record)))
             },
@@ -193,6 +194,7 @@ impl TransactionCoordinator {
         let store = &self.store;
         Operation::read(&store.user_client, self.path().as_str(), async move {
             ensure_term(store, &self.term).await?;
+            store.sync().await?;
             let path = store.records_path();
             let children = read_readable_children(&store.client, path.as_path()).await;
             let mut transactions = Vec::new();

@@ -248,6 +248,12 @@ impl TransactionStore {
         Ok(())
     }
 
+    /// Makes later reads see a transaction that was started through another server.
+    pub(super) async fn sync(&self) -> Result<(), Error> {
+        let synced = self.connection.sync(&self.client, self.path()).await;
+        synced.map_err(|error| Error::from_client(self.path(), error))
+    }
+
     /// Parses the data of the record node for transaction `id`.
     pub(super) fn parse(&self, id: &str, data: &Bytes) -> Result<Record, Error> {
         let record = Record::parse(data).map(|(record, _)| record);

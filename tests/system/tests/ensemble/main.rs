@@ -19,4 +19,5 @@ mod reconfig;
 mod rollouts;
 mod safety_deadline;
 mod snapshots;
+mod stale_reads;
 mod support;
