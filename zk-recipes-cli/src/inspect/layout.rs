@@ -18,6 +18,7 @@ pub(crate) const LOCKING_QUEUE_NODES: [&str; 2] = ["entries", "taken"];
 /// The suffix of the path at which the waiters of a kazoo `Semaphore` queue.
 pub(super) const KAZOO_SEMAPHORE_SUFFIX: &str = "-__lock__";
 const SEQUENCE_DIGITS: usize = 10;
+const KAZOO_UUID_DIGITS: usize = 32;
 
 /// The node layout of a family of recipes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -164,6 +165,11 @@ fn strip_sequence(name: &str) -> Option<&str> {
 pub(crate) fn is_uuid(name: &str) -> bool {
     name.split('-').map(str::len).eq([8, 4, 4, 4, 12])
         && name.chars().all(|ch| ch == '-' || ch.is_ascii_hexdigit())
+}
+
+/// Returns whether `name` is a UUID without hyphens, as kazoo names a barrier's members.
+pub(crate) fn is_kazoo_uuid(name: &str) -> bool {
+    name.len() == KAZOO_UUID_DIGITS && name.chars().all(|ch| ch.is_ascii_hexdigit())
 }
 
 fn is_service_instance(data: &[u8]) -> bool {

@@ -5,6 +5,7 @@
 
 pub(crate) mod deadlock;
 pub(crate) mod layout;
+pub(crate) mod occupancy;
 pub(crate) mod scan;
 pub(crate) mod status;
 
@@ -26,6 +27,8 @@ const PARTICIPANT_BYTES: usize = 600;
 pub(crate) const MAX_LOCK_BYTES: usize = 32 << 20;
 /// Locks up to this size, which is a few participants, are read concurrently.
 const SMALL_LOCK_BYTES: usize = 8 << 10;
+/// The maximum number of participants per recipe, and of other children, that `explain` lists.
+pub(crate) const MAX_ROWS: usize = 1_000;
 /// The maximum length of the node data that labels a participant.
 const MAX_LABEL_BYTES: usize = 200;
 

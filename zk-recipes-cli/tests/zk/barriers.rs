@@ -2,8 +2,9 @@
 
 use testkit::curator::{Curator, Recipe};
 use testkit::wait::{WAIT_TIMEOUT, wait_until};
+use zk_client::CreateMode;
 
-use crate::support::{Fixture, Process, with_script};
+use crate::support::{Fixture, Process, assert_contains, assert_starts_with, with_script};
 
 #[test]
 fn barrier_blocks_waiters_until_removed() {
@@ -47,7 +48,7 @@ fn double_barrier_members_enter_and_leave_together() {
     ] {
         let alone = fixture.zk(&[&["double-barrier", "/a", "--members", "2"], wait].concat());
         let expected = format!(
-            "zk: /a: not all members arrived in time; use `group /a members` to list those present; {hint}\n"
+            "zk: /a: not all members arrived in time; use `explain /a` to list those present; {hint}\n"
         );
         alone.assert_exit(75, expected);
     }
@@ -102,8 +103,108 @@ fn double_barrier_member_fails_when_its_node_is_deleted() {
         member.write_stdin(b"\n");
         let output = member.finish();
         output.assert_status(76);
-        let expected = "entered /a\nzk: /a: the other members did not wait for this member because its node was deleted; rerun all members\n";
+        let expected = "entered /a\nzk: /a: the other members did not wait for this member because its node was deleted; rerun all members on a new path\n";
         assert_eq!(output.stderr, expected);
+    }
+}
+
+#[test]
+fn double_barrier_member_fails_when_its_node_is_deleted_while_it_waits() {
+    let fixture = Fixture::start();
+    let member = fixture.spawn_zk(&["double-barrier", "/a", "--members", "2"]);
+    wait_for_members(&fixture, 1);
+    fixture.zk_ok(&["deleteall", "/a"]);
+    let output = member.wait_for_exit();
+    output.assert_error(76, "did not enter because its node was deleted");
+}
+
+#[test]
+fn explain_shows_whether_barrier_is_set() {
+    let fixture = Fixture::start();
+    assert_contains(&fixture.run_ok("explain /a -o json"), r#""exists":false"#);
+    fixture.run_ok("barrier /a set");
+    let expected = "/a: the node exists and has no children\n  a barrier here is set, a lock is free, and a queue is empty\n";
+    fixture.assert_prints("explain /a", expected);
+    assert_contains(&fixture.run_ok("explain /a -o json"), r#""exists":true"#);
+}
+
+#[test]
+fn explain_shows_members_and_round_of_double_barrier() {
+    let fixture = Fixture::start();
+    let join = || fixture.spawn_zk(&["double-barrier", "/a", "--members", "5"]);
+    let mut members: Vec<_> = (0..4).map(|_| join()).collect();
+    wait_for_members(&fixture, 4);
+    let text = fixture.run_ok("explain /a");
+    assert_starts_with(
+        &text,
+        "/a: double barrier, 4 members, the round is not open\n",
+    );
+    for name in fixture.run_ok("ls /a").lines() {
+        assert_contains(&text, &format!("\n  {name}, age "));
+    }
+    assert_eq!(text.matches(", session 0x").count(), 4, "{text}");
+
+    members.push(join());
+    members[0].expect_line("entered /a");
+    let text = fixture.run_ok("explain /a");
+    assert_starts_with(&text, "/a: double barrier, 5 members, the round is open\n");
+    assert_contains(&fixture.run_ok("explain /a -o json"), r#""is_open":true"#);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn explain_tells_double_barriers_from_similar_nodes() {
+    const UUID: &str = "870f69b4-5e3c-4dcb-94b0-278556d7761f";
+    let fixture = Fixture::start();
+    let client = fixture.client().await;
+    let kazoo_name = UUID.replace('-', "");
+    client
+        .create("/stale/ready", "")
+        .with_parents()
+        .await
+        .unwrap();
+    for (parent, name, mode, data, expected) in [
+        (
+            "/kazoo",
+            &*kazoo_name,
+            CreateMode::Ephemeral,
+            "",
+            "double barrier, 1 member, the round is not open",
+        ),
+        (
+            "/stale",
+            UUID,
+            CreateMode::Ephemeral,
+            "",
+            "double barrier, 1 member, the round may be over",
+        ),
+        (
+            "/orders",
+            UUID,
+            CreateMode::Persistent,
+            "",
+            "no participants",
+        ),
+        (
+            "/service",
+            UUID,
+            CreateMode::Ephemeral,
+            r#"{"registrationTimeUTC":1}"#,
+            "no participants",
+        ),
+        (
+            "/app",
+            "ready",
+            CreateMode::Persistent,
+            "",
+            "no participants",
+        ),
+    ] {
+        let create = client.create(format!("{parent}/{name}"), data);
+        create.mode(mode).with_parents().await.unwrap();
+        assert_starts_with(
+            &fixture.zk_ok(&["explain", parent]),
+            &format!("{parent}: {expected}\n"),
+        );
     }
 }
 

@@ -104,7 +104,7 @@ fn path_without_contenders_has_no_participants() {
     );
     let mut member = fixture.spawn_zk(&["group", "/workers", "join", "--id", "ada"]);
     member.expect_line("present /workers/ada");
-    fixture.assert_prints("explain /workers", "/workers: no participants\n  \"ada\" is ignored: not a participant node\n  if the children are locks, explain one of them; for a group or a double barrier, use `group /workers members`\n");
+    fixture.assert_prints("explain /workers", "/workers: no participants\n  \"ada\" is ignored: not a participant node\n  if the children are locks, explain one of them; for a group, use `group /workers members`\n");
     fixture.assert_prints("participants /none", "");
     fixture.assert_prints("participants /none -o json", "[]\n");
 }

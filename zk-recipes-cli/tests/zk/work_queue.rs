@@ -7,8 +7,9 @@ use std::os::unix::ffi::OsStrExt;
 use testkit::proxy::{Direction, Proxy};
 use testkit::wait::wait_until;
 use zk_client::OpCode;
+use zk_recipes::DistributedQueue;
 
-use crate::support::{Fixture, Process, zk};
+use crate::support::{Fixture, Process, assert_contains, assert_ends_with, assert_starts_with, zk};
 
 /// An item size that exceeds the pipe capacity. Printing such an item blocks until the test reads
 /// the output.
@@ -240,7 +241,57 @@ fn item_stays_queued_when_stdout_is_closed() {
     consumer.close_stdout();
     fixture.zk_ok(&["queue", "/a", "put", "2"]);
     consumer.finish().assert_exit(141, "");
+    // A failed attempt would be recorded in the item's node.
+    assert_contains(
+        &fixture.run_ok("stat /a/queue-0000000001 -o json"),
+        r#""dataVersion":0"#,
+    );
     fixture.assert_prints("queue /a take", "2\n");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn explain_shows_length_and_claims_of_queue() {
+    let fixture = Fixture::start();
+    let client = fixture.client().await;
+    let queue = DistributedQueue::new(&client, "/a").unwrap();
+    queue.put_all(["job"; 20]).await.unwrap();
+    let text = fixture.run_ok("explain /a");
+    assert_starts_with(
+        &text,
+        "/a: queue, 20 items\n  claims unknown: /a-locks is missing",
+    );
+
+    let mut consumer = queue.consume();
+    let mut jobs = Vec::new();
+    for _ in 0..5 {
+        jobs.push(consumer.next().await.unwrap().unwrap());
+    }
+    let text = fixture.run_ok("explain /a");
+    let lines: Vec<_> = text.lines().collect();
+    assert_eq!(lines[0], "/a: queue, 20 items, 5 claimed under /a-locks");
+    assert_eq!(lines.len(), 1 + jobs.len(), "{text}");
+    for (line, job) in lines[1..].iter().zip(&jobs) {
+        assert_starts_with(line, &format!("  {}, age ", job.node()));
+        assert_contains(line, &format!("session {}", client.session_id()));
+    }
+    let json = fixture.run_ok("explain /a -o json");
+    let json: serde_json::Value = serde_json::from_str(&json).unwrap();
+    assert_eq!(json["length"], 20);
+    assert_eq!(
+        json["claims"][4]["session"],
+        client.session_id().to_string()
+    );
+
+    client.create("/a/README", "").await.unwrap();
+    assert_ends_with(
+        &fixture.run_ok("explain /a"),
+        "  ignored: 1 child that is not an item\n",
+    );
+    // Claims are named like items.
+    assert_starts_with(
+        &fixture.run_ok("explain /a-locks"),
+        "/a-locks: no participants",
+    );
 }
 
 /// Waits until the consumer has claimed an item and started to print it.

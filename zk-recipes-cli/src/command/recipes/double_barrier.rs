@@ -23,8 +23,8 @@ use crate::session::Session;
 /// command, this member finishes when stdin closes. If the session is lost, the command is stopped
 /// and the other members no longer wait for this one.
 ///
-/// Exit status: the command's own status, 75 if not all members arrived in time, or 76 if the
-/// others stopped waiting for this member.
+/// Exit status: the command's own status, 75 if not all members arrived in time, or 76 if this
+/// member lost its session or its node. After 76, rerun all members on a new path.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
@@ -53,18 +53,19 @@ impl DoubleBarrier {
             acquire_interruptibly(&self.hold, client, path, &mut signals, async |wait_mode| {
                 // Fail if no server is reachable, because the recipe would retry forever.
                 client.exists(path).await?;
-                Ok(unless_timed_out(match wait_mode {
+                let entered = match wait_mode {
                     WaitMode::Forever => barrier.enter().await,
                     WaitMode::Timeout(timeout) => barrier.enter_timeout(timeout).await,
                     WaitMode::NoWait => barrier.enter_timeout(Duration::ZERO).await,
-                })?)
+                };
+                unless_timed_out(entered).map_err(|error| enter_failure(path, error))
             });
         let guard =
             wait_progress::report_while_entering(&barrier, self.members, output, guard).await?;
         let guard = guard.ok_or_else(|| {
             let hint = self.hold.wait_longer_hint();
             let message = format!(
-                "{path}: not all members arrived in time; use `group {path} members` to list those \
+                "{path}: not all members arrived in time; use `explain {path}` to list those \
                  present; {hint}"
             );
             Failure::with_status(EXIT_NOT_ACQUIRED, message)
@@ -87,6 +88,18 @@ impl DoubleBarrier {
             lost => lost.into_exit_status(path),
         }
     }
+}
+
+/// Converts an error from `enter`. A member that may have been counted must not simply try again.
+fn enter_failure(path: &str, error: zk_recipes::Error) -> Failure {
+    let ErrorKind::Lost(reason) = error.kind() else {
+        return error.into();
+    };
+    let message = format!(
+        "{path}: did not enter because {reason}; the other members may have continued without \
+         this one; rerun all members on a new path"
+    );
+    Failure::with_status(EXIT_LOST, message)
 }
 
 /// Waits for all other members to finish, unless a shutdown signal interrupts the wait.
@@ -120,7 +133,7 @@ async fn leave(
             ErrorKind::Lost(reason) => {
                 let message = format!(
                     "{path}: the other members did not wait for this member because {reason}; \
-                     rerun all members"
+                     rerun all members on a new path"
                 );
                 Failure::with_status(EXIT_LOST, message)
             }

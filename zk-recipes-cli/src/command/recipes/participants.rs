@@ -8,15 +8,13 @@ use clap::Args;
 use zk_recipes::inspect::Contenders;
 
 use crate::failure::Failure;
+use crate::inspect::occupancy::Occupancy;
 use crate::inspect::status::{Status, read_children, recognize};
-use crate::inspect::{self, DeadlockCheck, DeadlockSearch, LockRead, MAX_LOCK_BYTES};
+use crate::inspect::{self, DeadlockCheck, DeadlockSearch, LockRead, MAX_LOCK_BYTES, MAX_ROWS};
 use crate::output::progress::Progress;
 use crate::output::{Output, view};
 use crate::session::Session;
 use crate::values::parse_duration;
-
-/// The maximum number of participants per recipe, and of other children, that `explain` lists.
-const MAX_ROWS: usize = 1_000;
 
 /// List the holders and waiters of a lock
 ///
@@ -44,7 +42,10 @@ impl Participants {
     }
 }
 
-/// Explain the state of a lock, a scheduled job or a partitioned group
+/// Explain the state of a lock, a barrier, a queue, a job or a partitioned group
+///
+/// For a double barrier, shows its members and whether the round is open. For a plain barrier,
+/// shows whether its node exists. For a queue, shows its length and the claims under PATH-locks.
 ///
 /// For a job, shows its schedule, next run and recent runs. For a group, shows its members, their
 /// shares, and unowned or failing partitions. For their parent, shows one line for each.
@@ -59,7 +60,7 @@ impl Participants {
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment, after_help = "Example: zk explain /locks/report")]
 pub(crate) struct Explain {
-    /// Path of the lock, job or group
+    /// Path of the recipe
     path: String,
     /// Do not scan the tree for deadlocks
     #[arg(long)]
@@ -73,7 +74,19 @@ pub(crate) struct Explain {
 impl Explain {
     pub(crate) async fn run(self, session: &Session, output: &mut Output) -> Result<(), Failure> {
         let client = session.scan_client()?;
-        let contenders = match inspect::read_lock(client, &self.path, MAX_LOCK_BYTES).await? {
+        let lock = inspect::read_lock(client, &self.path, MAX_LOCK_BYTES).await?;
+        let may_be_other_recipe = match &lock {
+            LockRead::Read(lock) => {
+                lock.by_recipe.is_empty() && !lock.is_changing && !lock.foreign_children.is_empty()
+            }
+            // A long queue has more children than any lock that can be read.
+            LockRead::TooLarge(_) => true,
+        };
+        if may_be_other_recipe && let Some(occupancy) = Occupancy::read(client, &self.path).await? {
+            let path = &self.path;
+            return Ok(output.print(&view::OccupancyReport { path, occupancy })?);
+        }
+        let contenders = match lock {
             LockRead::Read(contenders) => contenders,
             LockRead::TooLarge(nodes) => {
                 return Err(Failure::new(format!(
@@ -90,7 +103,14 @@ impl Explain {
         }
         let is_empty = contenders.by_recipe.is_empty() && contenders.foreign_children.is_empty();
         // A missing node means either a mistyped path or a lock that has not been used yet.
-        let is_missing = is_empty && client.exists(&self.path).await?.is_none();
+        let stat = if is_empty {
+            client.exists(&self.path).await?
+        } else {
+            None
+        };
+        let is_missing = is_empty && stat.is_none();
+        let is_childless =
+            !contenders.is_changing && stat.is_some_and(|stat| stat.num_children == 0);
         let mut participants = contenders.by_recipe.iter().flat_map(|(_, queue)| queue);
         let should_scan = !self.no_scan && participants.any(|one| !one.is_holder());
         let search = should_scan.then(|| DeadlockSearch::new(&contenders));
@@ -98,6 +118,7 @@ impl Explain {
             omitted: 0,
             contenders,
             is_missing,
+            is_childless,
             check: None,
         };
         let Contenders {

@@ -151,6 +151,8 @@ pub(crate) struct Explanation {
     pub(crate) omitted: usize,
     /// Whether the lock's node is missing.
     pub(crate) is_missing: bool,
+    /// Whether the node exists and has no children, like that of a barrier that is set.
+    pub(crate) is_childless: bool,
     /// `None` if the tree was not scanned for deadlocks.
     pub(crate) check: Option<DeadlockCheck>,
 }
@@ -161,11 +163,18 @@ impl View for Explanation {
         let has_only_foreign_nodes = contenders.by_recipe.is_empty()
             && !contenders.foreign_children.is_empty()
             && !contenders.is_changing;
+        let path = &contenders.path;
+        if self.is_childless {
+            return format!(
+                "{path}: the node exists and has no children\n  a barrier here is set, a lock is \
+                 free, and a queue is empty\n"
+            )
+            .into_bytes();
+        }
         let hint = if has_only_foreign_nodes {
-            let path = &contenders.path;
             format!(
-                "  if the children are locks, explain one of them; for a group or a double \
-                 barrier, use `group {path} members`\n"
+                "  if the children are locks, explain one of them; for a group, use \
+                 `group {path} members`\n"
             )
         } else if self.is_missing {
             "  the node does not exist\n".to_owned()
@@ -188,6 +197,7 @@ impl View for Explanation {
         let all: Value = contenders.by_recipe.iter().map(queue).collect();
         let mut value = json!({
             "path": contenders.path.as_str(),
+            "exists": !self.is_missing,
             "queues": all,
             "strangers": contenders.foreign_children,
             "omitted": self.omitted,

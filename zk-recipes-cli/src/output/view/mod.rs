@@ -20,6 +20,7 @@ mod load;
 mod lock;
 mod node;
 mod number;
+mod occupancy;
 mod quota;
 mod search;
 mod shell;
@@ -49,6 +50,7 @@ pub(crate) use node::{
     Written, acl_json,
 };
 pub(crate) use number::Number;
+pub(crate) use occupancy::OccupancyReport;
 pub(crate) use quota::Quota;
 pub(crate) use search::{Match, Subtree};
 pub(crate) use shell::{History, Note, SessionEvent};

@@ -113,7 +113,7 @@ const IN_DOUBT_MESSAGE: &str =
 async fn requeue_in_flight(path: &str, mut consumer: QueueConsumer) -> Result<(), Failure> {
     let requeue = async {
         for item in consumer.close().timeout(GRACE_PERIOD).await? {
-            item?.requeue().await?;
+            item?.release().await?;
         }
         Ok::<_, zk_recipes::Error>(())
     };
@@ -142,11 +142,10 @@ async fn print_and_ack(path: &str, item: Delivery, output: &Output) -> Result<()
     };
     let printed = item.run(output.print_async(&view)).await;
     let printed = printed.map_err(to_failure)?;
-    if printed.is_err() && item.watcher().is_none() {
-        // An at-most-once delivery has already been removed, so put it back.
-        item.requeue().await.map_err(to_failure)?;
+    if printed.is_err() {
+        // The item is not at fault, so this must not count toward its delivery limit.
+        item.release().await.map_err(to_failure)?;
         return Ok(printed?);
     }
-    printed?;
     item.ack().await.map_err(to_failure)
 }
