@@ -6,6 +6,7 @@ pub mod lock_history;
 pub mod lock_queue;
 pub mod lock_recorder;
 pub mod logging;
+pub mod pipeline;
 #[cfg(feature = "full")]
 pub mod processes;
 pub mod server;

@@ -75,6 +75,11 @@ fn queue_example_succeeds() -> Result<(), BoxError> {
 }
 
 #[test]
+fn pipeline_example_succeeds() -> Result<(), BoxError> {
+    runs(env!("CARGO_BIN_EXE_pipeline"))
+}
+
+#[test]
 fn cache_example_succeeds() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_cache"))
 }
