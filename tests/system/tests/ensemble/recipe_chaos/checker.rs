@@ -7,6 +7,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use zk_recipes::guard::FencingToken;
 
+use super::barriers::Barriers;
+
 #[derive(Debug, Clone)]
 #[expect(dead_code, reason = "a failure prints the fields")]
 pub(super) enum Violation {
@@ -14,6 +16,10 @@ pub(super) enum Violation {
     Overlap(String),
     /// This resource saw a token that was not higher than the one before.
     StaleToken(String),
+    /// This waiter started after `set` had returned, and passed before `remove` was called.
+    PassedSetBarrier(String),
+    /// This member of a double barrier was not in step with the others, although no call failed.
+    OutOfStep(String),
     /// A call failed although it should wait for the outage to end.
     Failed(String),
     /// These workers and items were still waiting long after the faults. If there are none, nodes
@@ -25,6 +31,7 @@ pub(super) enum Violation {
 pub(super) struct Checker {
     started: Instant,
     state: watch::Sender<State>,
+    pub(super) barriers: Barriers,
 }
 
 #[derive(Default)]
@@ -45,6 +52,7 @@ impl Checker {
         Self {
             started: Instant::now(),
             state: watch::Sender::default(),
+            barriers: Barriers::default(),
         }
     }
 

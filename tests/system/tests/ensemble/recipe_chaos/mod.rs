@@ -1,10 +1,12 @@
 //! Runs the recipes on a real ensemble through random faults, on paused time.
 //!
-//! No work may overlap and fencing tokens must increase. After the faults, every contender must
-//! make progress, every item must be consumed, and no node may leak.
+//! No work may overlap, fencing tokens must increase, and no barrier may open early. After the
+//! faults, every contender must make progress, every item must be consumed, and no node may leak.
 
+mod barriers;
 mod checker;
 mod faults;
+mod pipeline;
 mod workloads;
 
 use std::ops::Range;
@@ -30,10 +32,17 @@ fn seeds() -> Range<u64> {
     first..first + runs
 }
 
+/// A violation, and the trace that led to it.
+type Failure = (Violation, String);
+
 #[test]
 fn recipes_are_safe_under_faults_and_recover() {
+    assert_seeds_pass(|seed| run(seed, |builder| builder));
+}
+
+fn assert_seeds_pass(run: impl Fn(u64) -> Result<(), Failure>) {
     let failed = seeds().filter(|seed| {
-        let result = run(*seed, |builder| builder);
+        let result = run(*seed);
         if let Err((violation, trace)) = &result {
             println!("{trace}\n{violation:?}; replay with ZK_TEST_SEED={seed} ZK_TEST_RUNS=1");
         }
@@ -53,11 +62,14 @@ fn work_overlaps_without_quorum_heartbeat() {
     assert!((30..130).any(overlaps));
 }
 
-/// Runs one seed. A failure comes with the trace that led to it.
-fn run(
-    seed: u64,
-    configure: fn(ClientBuilder) -> ClientBuilder,
-) -> Result<(), (Violation, String)> {
+fn run(seed: u64, configure: fn(ClientBuilder) -> ClientBuilder) -> Result<(), Failure> {
+    run_scenario(seed, async |checker| {
+        scenario(seed, configure, checker).await
+    })
+}
+
+/// Runs `scenario` on paused time, up to the first violation.
+fn run_scenario(seed: u64, scenario: impl AsyncFnOnce(&Checker)) -> Result<(), Failure> {
     testkit::log::init_from_env();
     // The SDK takes its jitter and its order of servers from this generator.
     fastrand::seed(seed);
@@ -65,7 +77,7 @@ fn run(
     let runtime = runtime.enable_time().start_paused(true).build().unwrap();
     runtime.block_on(async {
         let checker = Checker::new();
-        checker.run(scenario(seed, configure, &checker)).await
+        checker.run(scenario(&checker)).await
     })
 }
 

@@ -9,6 +9,7 @@ use zk_client::Client;
 use zk_recipes::guard::FencingToken;
 use zk_recipes::{DistributedQueue, Error, LeaderLatch, LeaderSelector};
 
+use super::barriers;
 use super::checker::{Checker, Violation};
 
 #[derive(Debug, Clone, Copy)]
@@ -16,6 +17,9 @@ pub(super) enum Workload {
     Contender(LockKind),
     Producer,
     Consumer,
+    /// The first client sets and removes the barrier, and the others wait on it.
+    Barrier,
+    DoubleBarrier,
 }
 
 impl Workload {
@@ -29,7 +33,9 @@ impl Workload {
         ]
         .concat();
         let contenders = locks.into_iter().map(Self::Contender);
-        contenders.chain([Self::Producer, Self::Consumer]).collect()
+        let queue = [Self::Producer, Self::Consumer];
+        let barriers = [Self::Barrier, Self::DoubleBarrier];
+        contenders.chain(queue).chain(barriers).collect()
     }
 
     fn path(self) -> String {
@@ -37,14 +43,20 @@ impl Workload {
             Self::Contender(LockKind::ReadLock | LockKind::WriteLock) => "/ReadWrite".to_owned(),
             Self::Contender(kind) => format!("/{kind:?}"),
             Self::Producer | Self::Consumer => "/queue".to_owned(),
+            Self::Barrier | Self::DoubleBarrier => format!("/{self:?}"),
         }
     }
 
-    /// Counts the contenders' nodes, or the claims on items.
+    /// Counts the contenders' nodes, the claims on items, or a barrier's members.
     pub(super) async fn node_count(self, client: &Client) -> usize {
         match self {
             Self::Contender(kind) => kind.node_count(client, &self.path()).await,
-            _ => LockKind::Mutex.node_count(client, "/queue-locks").await,
+            Self::Producer | Self::Consumer => {
+                LockKind::Mutex.node_count(client, "/queue-locks").await
+            }
+            Self::Barrier | Self::DoubleBarrier => {
+                barriers::member_count(client, &self.path()).await
+            }
         }
     }
 }
@@ -53,10 +65,12 @@ impl Workload {
 #[derive(Clone)]
 pub(super) struct Worker {
     workload: Workload,
-    name: String,
-    path: String,
-    client: Client,
-    checker: Checker,
+    /// The number of the client.
+    pub(super) index: usize,
+    pub(super) name: String,
+    pub(super) path: String,
+    pub(super) client: Client,
+    pub(super) checker: Checker,
 }
 
 impl Worker {
@@ -70,6 +84,7 @@ impl Worker {
         checker.expect(&name);
         Self {
             workload,
+            index,
             name,
             path: workload.path(),
             client: client.clone(),
@@ -84,6 +99,9 @@ impl Worker {
             Workload::Contender(kind) => self.lock(kind).await,
             Workload::Producer => self.produce().await,
             Workload::Consumer => self.consume().await,
+            Workload::Barrier if self.index == 0 => self.set_barrier().await,
+            Workload::Barrier => self.wait_on_barrier().await,
+            Workload::DoubleBarrier => self.step_together().await,
         };
         if let Err(error) = result {
             (self.checker).fail(Violation::Failed(format!("{}: {error}", self.name)));
@@ -91,7 +109,7 @@ impl Worker {
     }
 
     /// Returns a random time of up to `sessions` session timeouts.
-    fn up_to(&self, sessions: f64) -> Duration {
+    pub(super) fn up_to(&self, sessions: f64) -> Duration {
         (self.client.session_timeout()).mul_f64(sessions * fastrand::f64())
     }
 
@@ -114,8 +132,15 @@ impl Worker {
         }
     }
 
+    /// Records this worker's progress, which counts only once the faults are cleared.
+    pub(super) fn complete_if_recovering(&self) {
+        if self.checker.is_recovering() {
+            self.checker.complete(&self.name);
+        }
+    }
+
     /// Traces the failure of a call that a fault may interrupt.
-    fn tolerate<T>(&self, result: Result<T, Error>) -> Option<T> {
+    pub(super) fn tolerate<T>(&self, result: Result<T, Error>) -> Option<T> {
         let trace = |error| self.checker.trace(format!("{}: {error}", self.name));
         result.map_err(trace).ok()
     }
@@ -162,9 +187,7 @@ impl Worker {
             let item = format!("item {number} of {}", self.name);
             if self.tolerate(queue.put(item.clone()).await).is_some() {
                 self.checker.expect(&item);
-                if self.checker.is_recovering() {
-                    self.checker.complete(&self.name);
-                }
+                self.complete_if_recovering();
             }
             sleep(self.up_to(if self.checker.is_recovering() {
                 0.5
