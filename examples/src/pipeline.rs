@@ -109,7 +109,9 @@ impl Pipeline {
             let processed = tokio::select! {
                 result = self.process(&task, task_time) => result,
                 () = &mut shutdown => {
-                    task.release().await?;
+                    if let Err(error) = task.release().await {
+                        eprintln!("failed to release a task: {error}");
+                    }
                     break;
                 }
             };

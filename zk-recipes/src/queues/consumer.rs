@@ -139,7 +139,8 @@ impl<T: Send + 'static> QueueConsumer<T> {
     /// The result takes items from the non-empty queues in turn. The queues can be of different
     /// kinds, and each keeps its own options, such as its delivery limit and
     /// [prefetch](super::QueueBuilder::prefetch). [`Delivery::queue_path`] shows where an item came
-    /// from. The stream ends once it has ended for every queue.
+    /// from. The items of one Curator `putMulti` share a claim, and are yielded in one turn. The
+    /// stream ends once it has ended for every queue.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -248,8 +249,8 @@ pub(super) fn typed_all<T: 'static>(
 
 /// The consumers of several queues, of which only one claims an item at a time.
 ///
-/// The consumer at the front has the turn. It keeps it until it has yielded something or has
-/// nothing to claim, even if the call that requested the item is canceled.
+/// The consumer at the front has the turn. It keeps it until it has yielded all items of one node
+/// or has nothing to claim, even if the call that requested the item is canceled.
 #[derive(Default)]
 pub(super) struct RoundRobin(pub(super) VecDeque<Consumer>);
 
@@ -261,7 +262,11 @@ impl RoundRobin {
         for _ in 0..self.0.len() {
             match self.0[0].buffer.poll(cx) {
                 Polled::Ready(received) => {
-                    self.0.rotate_left(1);
+                    // An error can precede the valid items of its node, so it never ends the turn.
+                    let buffer = &self.0[0].buffer;
+                    if matches!(&received, Ok(delivery) if !buffer.has_sibling_of(delivery)) {
+                        self.0.rotate_left(1);
+                    }
                     budget.made_progress();
                     return Poll::Ready(Some(received));
                 }

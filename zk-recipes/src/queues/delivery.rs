@@ -402,6 +402,7 @@ impl<T> Delivery<T> {
     ///
     /// * Items from one call to Curator's `putMulti` share a claim. They return to the queue when
     ///   the last of their deliveries ends, including those that the consumer has not yielded yet.
+    ///   A task that was [spawned](Self::spawn) for one of them can keep the claim until it exits.
     ///   This call does not wait for that, but the consumer's
     ///   [`close`](super::QueueConsumer::close) does, once you hold none of them.
     /// * An item from an at-most-once consumer has already been removed, so it goes to the back.

@@ -100,6 +100,13 @@ impl PrefetchBuffer {
         self.state.lock()
     }
 
+    /// Returns `true` if the next buffered item is from the same node as `delivery`.
+    pub(super) fn has_sibling_of(&self, delivery: &Delivery<AnyValue>) -> bool {
+        let state = self.state();
+        let next = state.ready.first_key_value();
+        next.is_some_and(|((key, _), _)| *key.name == *delivery.node())
+    }
+
     /// Returns `true` if the buffer will never yield anything again.
     #[cfg(feature = "queue-sharder")]
     pub(super) fn is_exhausted(&self) -> bool {

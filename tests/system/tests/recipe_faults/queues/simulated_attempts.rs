@@ -5,7 +5,8 @@ use std::time::Duration;
 use testkit::wait::with_timeout;
 use tests::recipe_support::queues::{drain, next_delivery, queue_at};
 use tests::recipe_support::{
-    FATES, TICK, anyone, assert_kind, assert_unreachable, fails, ok, simulate, start_outage,
+    FATES, TICK, anyone, assert_kind, assert_unreachable, fails, next_err, ok, simulate,
+    start_outage,
 };
 use tests::server::Connect as _;
 use tokio::time::{Instant, sleep, timeout};
@@ -234,6 +235,28 @@ async fn poison_item_does_not_affect_other_queue_of_merged_consumer() {
     }
     assert_eq!(crashes, MAX_DELIVERIES);
     assert_eq!(dead_letters(&observer).await, ["poison"]);
+}
+
+/// Otherwise, a crash on the other queue's item would count against the rest of the node.
+#[tokio::test(start_paused = true)]
+async fn merged_consumer_finishes_multi_item_node_before_it_claims_again() {
+    let (_server, proxy, client) = simulate(TICK, TIMEOUT).await;
+    proxy.latency(LATENCY);
+    put_multi(&client, &["1", "invalid", "2", "3"].map(String::from)).await;
+    ok(queue(&client).put("5")).await;
+    ok(queue_at(&client, OTHER_PATH).put("4")).await;
+    let consume = |path| strict_queue(&client, path).json::<u32>().consume();
+    let mut consumer = consume(PATH).merge(consume(OTHER_PATH));
+    assert_kind!(next_err(consumer.next()).await, Queue(_));
+    for expected in 1..=5 {
+        let job = next_delivery(&mut consumer).await;
+        assert_eq!(*job.item(), expected);
+        assert_eq!(
+            claims(&client, LOCKS).await + claims(&client, OTHER_LOCKS).await,
+            1
+        );
+        ok(job.ack()).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]
