@@ -263,6 +263,15 @@ where
             )))
         })
     };
+    unless_interrupted(path, signals, acquisition).await
+}
+
+/// Runs `acquisition` until it completes or is interrupted by a shutdown signal.
+pub(crate) async fn unless_interrupted<T>(
+    path: &str,
+    signals: &mut Signals,
+    acquisition: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
     tokio::select! {
         result = acquisition => result,
         signal = signals.wait_for_shutdown() => {

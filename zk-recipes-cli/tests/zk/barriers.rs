@@ -1,10 +1,13 @@
 //! Tests for `zk barrier` and `zk double-barrier`.
 
 use testkit::curator::{Curator, Recipe};
+use testkit::proxy::Proxy;
 use testkit::wait::{WAIT_TIMEOUT, wait_until};
 use zk_client::CreateMode;
 
-use crate::support::{Fixture, Process, assert_contains, assert_starts_with, with_script};
+use crate::support::{
+    Fixture, Process, assert_contains, assert_starts_with, with_script, words, zk,
+};
 
 #[test]
 fn barrier_blocks_waiters_until_removed() {
@@ -116,6 +119,21 @@ fn double_barrier_member_fails_when_its_node_is_deleted_while_it_waits() {
     fixture.zk_ok(&["deleteall", "/a"]);
     let output = member.wait_for_exit();
     output.assert_error(76, "did not enter because its node was deleted");
+}
+
+#[test]
+#[ignore = "slow: waits for real timeouts"]
+fn double_barrier_member_that_times_out_in_outage_may_have_been_counted() {
+    let fixture = Fixture::start();
+    let proxy = Proxy::start(fixture.addr);
+    let args = words("double-barrier /a --members 2 --timeout 5s");
+    let member = Process::spawn(zk(proxy.addr(), &args));
+    wait_for_members(&fixture, 1);
+    proxy.refuse(true);
+    proxy.disconnect_all();
+    member
+        .wait_for_exit()
+        .assert_error(76, "rerun all members on a new path");
 }
 
 #[test]

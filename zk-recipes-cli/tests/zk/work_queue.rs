@@ -290,7 +290,7 @@ async fn explain_shows_length_and_claims_of_queue() {
     // Claims are named like items.
     assert_starts_with(
         &fixture.run_ok("explain /a-locks"),
-        "/a-locks: no participants",
+        "/a-locks: the claims of a queue; use `explain /a`",
     );
 }
 

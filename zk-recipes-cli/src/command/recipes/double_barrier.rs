@@ -4,6 +4,8 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::Args;
+use tokio::time::Instant;
+use zk_client::{Client, Outcome};
 use zk_recipes::DistributedDoubleBarrier;
 use zk_recipes::barriers::DoubleBarrierGuard;
 use zk_recipes::error::ErrorKind;
@@ -11,7 +13,7 @@ use zk_recipes::error::ErrorKind;
 use crate::failure::{EXIT_LOST, EXIT_NOT_ACQUIRED, EXIT_SIGNAL_BASE, Failure};
 use crate::hold::{
     HoldArguments, HoldOutcome, SessionHold, Signals, WaitMode, acquire_interruptibly,
-    run_while_held, unless_timed_out, wait_progress,
+    run_while_held, unless_interrupted, unless_timed_out, wait_progress,
 };
 use crate::output::{Output, view};
 use crate::session::Session;
@@ -23,8 +25,8 @@ use crate::session::Session;
 /// command, this member finishes when stdin closes. If the session is lost, the command is stopped
 /// and the other members no longer wait for this one.
 ///
-/// Exit status: the command's own status, 75 if not all members arrived in time, or 76 if this
-/// member lost its session or its node. After 76, rerun all members on a new path.
+/// Exit status: the command's own status, 75 if not all members arrived in time, or 76 if the
+/// others may have continued without this member. After 76, rerun all members on a new path.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
@@ -49,17 +51,7 @@ impl DoubleBarrier {
         let (client, path) = (&self.hold.client(session)?, self.path.as_str());
         let mut signals = Signals::install(self.hold.child_command())?;
         let barrier = DistributedDoubleBarrier::new(client, path, self.members)?;
-        let guard =
-            acquire_interruptibly(&self.hold, client, path, &mut signals, async |wait_mode| {
-                // Fail if no server is reachable, because the recipe would retry forever.
-                client.exists(path).await?;
-                let entered = match wait_mode {
-                    WaitMode::Forever => barrier.enter().await,
-                    WaitMode::Timeout(timeout) => barrier.enter_timeout(timeout).await,
-                    WaitMode::NoWait => barrier.enter_timeout(Duration::ZERO).await,
-                };
-                unless_timed_out(entered).map_err(|error| enter_failure(path, error))
-            });
+        let guard = self.enter(client, &barrier, &mut signals);
         let guard =
             wait_progress::report_while_entering(&barrier, self.members, output, guard).await?;
         let guard = guard.ok_or_else(|| {
@@ -88,12 +80,52 @@ impl DoubleBarrier {
             lost => lost.into_exit_status(path),
         }
     }
+
+    /// Enters the barrier. Returns `None` if the other members do not arrive in time.
+    async fn enter(
+        &self,
+        client: &Client,
+        barrier: &DistributedDoubleBarrier,
+        signals: &mut Signals,
+    ) -> Result<Option<DoubleBarrierGuard>, Failure> {
+        let path = self.path.as_str();
+        let started = Instant::now();
+        // Fail if no server is reachable, because the recipe would retry forever.
+        let connect = async |wait_mode| {
+            client.exists(path).await?;
+            Ok(Some(wait_mode))
+        };
+        let connected = acquire_interruptibly(&self.hold, client, path, signals, connect);
+        let Some(wait_mode) = connected.await? else {
+            return Ok(None);
+        };
+        // Let the recipe time out by itself. Canceling it would hide whether it was counted.
+        let entering = async {
+            let entered = match wait_mode {
+                WaitMode::Forever => barrier.enter().await,
+                WaitMode::Timeout(timeout) => {
+                    barrier
+                        .enter_timeout(timeout.saturating_sub(started.elapsed()))
+                        .await
+                }
+                WaitMode::NoWait => barrier.enter_timeout(Duration::ZERO).await,
+            };
+            unless_timed_out(entered).map_err(|error| enter_failure(path, error))
+        };
+        unless_interrupted(path, signals, entering).await
+    }
 }
 
 /// Converts an error from `enter`. A member that may have been counted must not simply try again.
 fn enter_failure(path: &str, error: zk_recipes::Error) -> Failure {
-    let ErrorKind::Lost(reason) = error.kind() else {
+    if error.outcome() == Outcome::NotDone {
         return error.into();
+    }
+    let reason = match error.kind() {
+        ErrorKind::Lost(reason) => reason.to_string(),
+        _ if error.is_unreachable() => "no server responded in time".to_owned(),
+        // This message has the advice already.
+        _ => return Failure::with_status(EXIT_LOST, error.to_string()),
     };
     let message = format!(
         "{path}: did not enter because {reason}; the other members may have continued without \

@@ -8,6 +8,7 @@ use zk_recipes::inspect::{Contenders, Participant};
 
 use super::{View, escape_line, with_bytes};
 use crate::inspect::deadlock::{Cycle, Party};
+use crate::inspect::layout::{CLAIMS_SUFFIX, is_queue_item};
 use crate::inspect::scan::Coverage;
 use crate::inspect::{DeadlockCheck, participant_label};
 
@@ -170,6 +171,16 @@ impl View for Explanation {
                  free, and a queue is empty\n"
             )
             .into_bytes();
+        }
+        let has_claims = contenders
+            .foreign_children
+            .iter()
+            .any(|name| is_queue_item(name));
+        if has_only_foreign_nodes
+            && has_claims
+            && let Some(queue) = path.as_str().strip_suffix(CLAIMS_SUFFIX)
+        {
+            return format!("{path}: the claims of a queue; use `explain {queue}`\n").into_bytes();
         }
         let hint = if has_only_foreign_nodes {
             format!(
