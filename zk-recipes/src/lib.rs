@@ -172,10 +172,16 @@
 //! Plain queries, such as `get`, `peek`, `leader` and `participants`, do not sync, and their
 //! documentation says so. Call `Client::sync` first if you need the latest state.
 //!
-//! On Apache ZooKeeper, a sync does not involve a quorum. A leader that has been replaced can take
-//! `syncLimit` ticks to notice, 10 seconds with the usual settings. Until then, it and its
-//! remaining followers reply to a sync without having the new leader's writes. If passing a barrier
-//! early would corrupt data, protect that data with a lock and its fencing token.
+//! On Apache ZooKeeper, a sync does not involve a quorum, which leaves two gaps:
+//!
+//! * The leader replies to its own clients' syncs from its own copy. Under load, that copy can lag
+//!   a follower that has already confirmed a write.
+//! * A leader that has been replaced can take `syncLimit` ticks to notice, 10 seconds with the usual
+//!   settings. Until then, it and its remaining followers reply without the new leader's writes.
+//!
+//! A successful write closes both gaps, which is why locks are not affected. If passing a barrier
+//! early would do harm, first commit a [`multi`](zk_client::Client::multi) on the same client. It
+//! can consist of a single `check`.
 //!
 //! # Cancellation
 //!

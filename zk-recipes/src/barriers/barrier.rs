@@ -117,8 +117,8 @@ impl DistributedBarrier {
     /// Waits until the barrier is removed, or returns if it is not set.
     ///
     /// The call starts with a sync, so it sees every [`set`](Self::set) that has returned, on any
-    /// client. On Apache ZooKeeper, that does not hold while this client's server follows a leader
-    /// that has just been replaced. See [Stale reads](crate#stale-reads).
+    /// client. On Apache ZooKeeper, a sync can miss a write if the leader is overloaded or has just
+    /// been replaced. See [Stale reads](crate#stale-reads).
     ///
     /// The wait ends even if the barrier is set again right away. It continues across connection
     /// loss and session expiry.
@@ -193,7 +193,13 @@ impl DistributedBarrier {
             };
             let result = deadline.wait(&self.client, self.path.as_str(), wait).await;
             absent.discard();
-            result
+            result.map_err(|error| {
+                if error.is_timed_out() {
+                    error.with_hint("the barrier to be removed")
+                } else {
+                    error
+                }
+            })
         })
     }
 }

@@ -63,8 +63,8 @@ const READY_NODE: &str = "ready";
 /// round that has ended, or take part in the next one.
 const ENTER_HINT: &str = "the other members may have counted this one and continued without it; \
     restart all members on a new path";
-/// The advice for a member that was lost during a round, which may still be open.
-const LEAVE_HINT: &str = "the other members did not wait for this one; do not enter this path \
+/// The advice for a member that is out of a round that may still be open.
+const LEAVE_HINT: &str = "other members may still be in this round; do not enter this path \
     again: continue with the next step if it has its own path, or else restart all members on a \
     new path";
 
@@ -215,7 +215,8 @@ impl DistributedDoubleBarrier {
     /// # Errors
     ///
     /// * [`TimedOut`](ErrorKind::TimedOut) if some members have not arrived when the timeout
-    ///   expires. This member was not counted, and can enter again.
+    ///   expires. This member was not counted, and can enter again. The exception is a group with
+    ///   Curator or kazoo members, which can count a node just before it is withdrawn.
     /// * An [unreachable](Error::is_unreachable) error if no server responds by then. If its
     ///   outcome is unknown, this member may have been counted, as with `Lost`.
     /// * The errors of [`enter`](Self::enter).
@@ -245,6 +246,8 @@ impl DistributedDoubleBarrier {
             entered.map_err(|error| {
                 if may_be_counted {
                     error.with_outcome(Outcome::Unknown).with_hint(ENTER_HINT)
+                } else if error.is_timed_out() {
+                    error.with_hint("the other members to arrive")
                 } else {
                     error.with_outcome(Outcome::NotDone)
                 }
@@ -813,9 +816,12 @@ impl DoubleBarrierGuard {
             };
             let left = deadline.wait(client, path, leaving).await;
             left.map_err(|error| match error.kind() {
-                ErrorKind::TimedOut(_) => error.with_outcome(Outcome::Done),
+                ErrorKind::TimedOut(_) => error.with_outcome(Outcome::Done).with_hint(LEAVE_HINT),
+                ErrorKind::Request(_) if self.node.is_gone() => {
+                    error.with_outcome(Outcome::Done).with_hint(LEAVE_HINT)
+                }
                 // Dropping the guard deletes the node in the background.
-                ErrorKind::Request(_) => error.with_outcome(Outcome::Unknown),
+                ErrorKind::Request(_) => error.with_outcome(Outcome::Unknown).with_hint(LEAVE_HINT),
                 ErrorKind::Lost(_) => error.with_hint(LEAVE_HINT),
                 _ => error,
             })

@@ -516,6 +516,13 @@ impl fmt::Display for Error {
                 "ownership of {path} cannot be confirmed: the connection was lost; wait until the \
                  session recovers or expires"
             ),
+            // The call took effect, so it cannot be tried again.
+            ErrorKind::TimedOut(timeout) if self.outcome == Outcome::Done => write!(
+                f,
+                "{path}: took effect, but timed out after {timeout:?} waiting for other \
+                 participants; {}",
+                self.hint.unwrap_or("do not repeat the call")
+            ),
             ErrorKind::TimedOut(Duration::ZERO) => match self.hint {
                 Some(awaited) => write!(
                     f,

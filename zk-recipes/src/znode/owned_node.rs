@@ -127,6 +127,11 @@ impl OwnedNode {
         self.gone.store(true, Ordering::Release);
     }
 
+    /// Returns `true` if the node is known to have been deleted.
+    pub(crate) fn is_gone(&self) -> bool {
+        self.gone.load(Ordering::Acquire)
+    }
+
     /// Deletes the node. If the connection is lost, retries for as long as the session is alive.
     ///
     /// Returns [`NodeGone`](AttemptError::NodeGone) if the node was already deleted externally.
@@ -198,7 +203,7 @@ pub(crate) fn is_same_node(created: &Stat, found: &Stat) -> bool {
 
 impl Drop for OwnedNode {
     fn drop(&mut self) {
-        if !self.gone.load(Ordering::Acquire) {
+        if !self.is_gone() {
             self.client.delete_unique_in_background(self.path.as_path());
         }
     }

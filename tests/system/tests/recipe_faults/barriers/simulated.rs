@@ -230,6 +230,29 @@ async fn timed_enter_has_unknown_outcome_only_if_member_may_have_been_counted() 
     assert_unreachable(&fails(entering).await, Outcome::Unknown);
 }
 
+#[tokio::test(start_paused = true)]
+async fn timed_leave_reports_that_member_has_left() {
+    let server = TestServer::simulated(TICK);
+    let (client, proxy) = connect(&server).await;
+    create(&client, PATH, "").await;
+    // This member sorts first and never leaves, so the others delete their nodes and wait for it.
+    let first = client.create(format!("{PATH}/00000000-0000-0000-0000-000000000000"), "");
+    first.mode(CreateMode::Ephemeral).await.unwrap();
+    let barrier = double_barrier(PATH, &client, 2);
+    let timed_out = fails(ok(barrier.enter()).await.leave_timeout(SETTLE)).await;
+    assert_kind!(timed_out, TimedOut(_));
+    assert_eq!(timed_out.outcome(), Outcome::Done);
+    assert_message(&timed_out, "do not enter this path again");
+    assert!(!timed_out.to_string().contains("try again"), "{timed_out}");
+
+    let mut leaving = pin!(ok(barrier.enter()).await.leave_timeout(TIMEOUT));
+    assert!(timeout(SETTLE, &mut leaving).await.is_err());
+    start_outage(&client, &proxy).await;
+    let unreachable = fails(leaving).await;
+    assert_unreachable(&unreachable, Outcome::Done);
+    assert_message(&unreachable, "do not enter this path again");
+}
+
 /// B loses its session during step 1, and follows the advice in the error from `leave`.
 #[tokio::test(start_paused = true)]
 async fn member_that_was_lost_in_a_step_continues_on_next_path() {
