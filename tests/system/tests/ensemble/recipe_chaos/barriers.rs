@@ -69,11 +69,18 @@ impl Worker {
 
     /// Checks that no wait that starts after `set` ends before `remove`.
     pub(super) async fn wait_on_barrier(&self) -> Result<(), Error> {
-        let barrier = DistributedBarrier::new(&self.client, &self.path)?;
         let mut current_set = self.checker.barriers.current_set.subscribe();
         loop {
             let set_at_start = *current_set.wait_for(Option::is_some).await.unwrap();
-            barrier.wait().await?;
+            // A new handle, because a call that resumes a canceled one starts when that one did.
+            let barrier = DistributedBarrier::new(&self.client, &self.path)?;
+            // Giving up early lets the next wait start before this client has seen the removal.
+            let is_impatient = fastrand::bool();
+            tokio::select! {
+                biased;
+                passed = barrier.wait() => passed?,
+                _ = current_set.changed(), if is_impatient => continue,
+            }
             if *current_set.borrow() == set_at_start {
                 self.checker
                     .fail(Violation::PassedSetBarrier(self.name.clone()));
