@@ -156,7 +156,7 @@
 //!
 //! # Stale reads
 //!
-//! A server answers reads from its own copy of the data. That copy lags the leader's, normally by
+//! A server serves reads from its own copy of the data. That copy lags the leader's, normally by
 //! milliseconds, and by seconds if the server is partitioned. A client always sees its own writes,
 //! but it can miss a write that has already returned on another client.
 //!
@@ -176,8 +176,8 @@
 //!
 //! * The leader replies to its own clients' syncs from its own copy. Under load, that copy can lag
 //!   a follower that has already confirmed a write.
-//! * A leader that has been replaced can take `syncLimit` ticks to notice, 10 seconds with the usual
-//!   settings. Until then, it and its remaining followers reply without the new leader's writes.
+//! * A leader that has been replaced can take `syncLimit` ticks to notice, usually 10 seconds. Until
+//!   then, it and its remaining followers reply without the new leader's writes.
 //!
 //! A successful write closes both gaps, which is why locks are not affected. If passing a barrier
 //! early would do harm, first commit a [`multi`](zk_client::Client::multi) on the same client. It

@@ -17,7 +17,7 @@ const WORKERS: u32 = 3;
 const STEPS: u32 = 2;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Waits for all workers to arrive at `step`, runs `work`, and then waits for all workers to finish.
+/// Waits for all workers to arrive at `step`, runs `work`, and then waits for all to finish.
 ///
 /// The second wait has its own result, so that its failure does not discard the work's output.
 async fn run_together<T>(

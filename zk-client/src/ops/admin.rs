@@ -74,8 +74,8 @@ impl Client {
     /// the sync before starting the read. If the two are pipelined and the connection is lost
     /// between them, either may be retried without the other.
     ///
-    /// Apache ZooKeeper does not confirm a sync with a quorum. A client of the leader can still miss
-    /// a write that a follower has confirmed, if the leader is slow to apply it. A leader that has
+    /// Apache ZooKeeper does not confirm a sync with a quorum. If the leader is slow to apply a
+    /// write that a follower has confirmed, the leader's own clients can miss it. A leader that has
     /// been replaced, and its remaining followers, can miss the new leader's writes for `syncLimit`
     /// ticks. To rule out both, commit a write instead, such as a `multi` with one `check`.
     ///

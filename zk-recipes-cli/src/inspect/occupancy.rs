@@ -101,7 +101,7 @@ async fn recognize(client: &Client, path: &str, names: &Names) -> Result<Option<
             .iter()
             .all(|name| name == READY_NODE || is_member(name));
     let found = layout::from_sample(path, names, sample);
-    Ok(found.or(has_kazoo_members.then_some(Layout::DoubleBarrier)))
+    Ok(found.or_else(|| has_kazoo_members.then_some(Layout::DoubleBarrier)))
 }
 
 fn is_member(name: &str) -> bool {

@@ -131,8 +131,8 @@ impl DistributedBarrier {
     ///
     /// Cancel safe. Repeated calls on one handle make progress however briefly each is polled, for
     /// which the handle may keep a watch. They miss a removal that is undone between two calls.
-    /// A call that resumes a canceled one counts as starting when that one did, so it can miss a
-    /// `set` that returned in between. For a fresh check, wait on a clone.
+    /// A call that resumes a canceled call counts as starting when the canceled call did, so it can
+    /// miss a `set` that returned in between. For a fresh check, wait on a clone.
     #[doc(alias = "waitOnBarrier")]
     pub async fn wait(&self) -> Result<(), Error> {
         self.wait_with(&WaitTimeout::default()).await

@@ -285,7 +285,7 @@ impl<T> Configuration<T> {
 
     /// Returns the most recent valid value, or `None` if none has been loaded yet.
     ///
-    /// The result [may be stale](crate#stale-reads), unlike that of
+    /// The result [may be stale](crate#stale-reads). For the latest value, use
     /// [`fetch_latest`](Self::fetch_latest).
     pub fn get(&self) -> Option<Arc<T>> {
         self.published.borrow().last_good.clone()

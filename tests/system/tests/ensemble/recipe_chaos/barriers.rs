@@ -72,7 +72,7 @@ impl Worker {
         let mut current_set = self.checker.barriers.current_set.subscribe();
         loop {
             let set_at_start = *current_set.wait_for(Option::is_some).await.unwrap();
-            // A new handle, because a call that resumes a canceled one starts when that one did.
+            // A new handle, because a resumed call counts as starting when the canceled one did.
             let barrier = DistributedBarrier::new(&self.client, &self.path)?;
             // Giving up early lets the next wait start before this client has seen the removal.
             let is_impatient = fastrand::bool();
