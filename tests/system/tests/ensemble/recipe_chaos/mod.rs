@@ -58,8 +58,8 @@ fn work_overlaps_without_quorum_heartbeat() {
         let result = run(seed, ClientBuilder::without_quorum_heartbeat);
         matches!(result, Err((Violation::Overlap(_), _)))
     };
-    // About one seed in six finds an overlap, and seed 30 does so quickly.
-    assert!((30..130).any(overlaps));
+    // About one seed in six finds an overlap, and seed 36 does so quickly.
+    assert!((36..136).any(overlaps));
 }
 
 fn run(seed: u64, configure: fn(ClientBuilder) -> ClientBuilder) -> Result<(), Failure> {
@@ -102,11 +102,18 @@ async fn scenario(seed: u64, configure: fn(ClientBuilder) -> ClientBuilder, chec
         let builder = builder
             .connector(network.connector())
             .session_timeout(session);
-        let client = builder.connect().await.unwrap();
+        let client = builder.clone().connect().await.unwrap();
+        // The barriers write all the time. In the locks' session, that would reveal a partition
+        // even without the quorum heartbeat, and hide a bug in it.
+        let barrier_client = builder.connect().await.unwrap();
         for workload in &workloads {
-            tasks.spawn(Worker::new(*workload, index, &client, checker).run());
+            let client = match workload {
+                Workload::Barrier | Workload::DoubleBarrier => &barrier_client,
+                _ => &client,
+            };
+            tasks.spawn(Worker::new(*workload, index, client, checker).run());
         }
-        clients.push(client);
+        clients.extend([client, barrier_client]);
     }
 
     for _ in 0..FAULTS {
