@@ -211,13 +211,16 @@ async fn holder_keeps_working_after_a_frozen_follower_reads_an_old_handshake() {
         let mutex = InterProcessMutex::new(&client, "/lock").unwrap();
         let work = mutex.with_lock(async |_| {
             ensemble.pause(frozen);
-            for member in [frozen, own] {
-                client
-                    .update_hosts(ensemble.member(member).unwrap().connect_string())
-                    .unwrap();
-                sleep(MS * 200).await;
-            }
-            assert_eq!(client.health().reconnects, 1);
+            let move_to = |member| {
+                let host = ensemble.member(member).unwrap().connect_string();
+                client.update_hosts(host).unwrap();
+            };
+            move_to(frozen);
+            // This exceeds the client's jitter, so it has sent its handshake by then.
+            sleep(MS * 200).await;
+            move_to(own);
+            // The abandoned attempt causes a random backoff.
+            wait_for("the client reconnects", || client.health().reconnects == 1).await;
             ensemble.resume(frozen);
             sleep(client.session_timeout() * 2).await;
             assert_eq!(client.health().reconnects, 2);
