@@ -72,6 +72,7 @@ enum Action {
     /// Print the first items without removing them
     ///
     /// Includes items that a consumer is processing. Exits with status 1 if there are no items.
+    ///
     /// Dead letters have the same --kind as their queue.
     #[command(after_help = "Example: zk queue /jobs-dead-letters peek --count 10")]
     Peek {
