@@ -121,9 +121,9 @@ fn double_barrier_member_fails_when_its_node_is_deleted_while_it_waits() {
     output.assert_error(76, "did not enter because its node was deleted");
 }
 
-#[test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: waits for real timeouts"]
-fn double_barrier_member_that_times_out_in_outage_may_have_been_counted() {
+async fn double_barrier_member_that_times_out_in_outage_may_have_been_counted() {
     let fixture = Fixture::start();
     let proxy = Proxy::start(fixture.addr);
     let args = words("double-barrier /a --members 2 --timeout 5s");
