@@ -217,6 +217,8 @@ impl DistributedDoubleBarrier {
     /// * [`TimedOut`](ErrorKind::TimedOut) if some members have not arrived when the timeout
     ///   expires. This member was not counted, and can enter again. The exception is a group with
     ///   Curator or kazoo members, which can count a node just before it is withdrawn.
+    /// * [`Lost`](ErrorKind::Lost) if a round opened just before this member withdrew. That can
+    ///   happen only in such a group, or in one with extra members.
     /// * An [unreachable](Error::is_unreachable) error if no server responds by then. If its
     ///   outcome is unknown, this member may have been counted, as with `Lost`.
     /// * The errors of [`enter`](Self::enter).

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use testkit::curator::{Curator, Recipe};
 use testkit::wait::{WAIT_TIMEOUT, blocking, with_timeout};
-use tests::recipe::unless_timed_out;
 use tokio::task::JoinSet;
 use zk_client::OpCode;
 use zk_recipes::DistributedDoubleBarrier;
@@ -97,10 +96,11 @@ fn member_that_times_out_entering_barrier_does_not_block_others() {
             let impatient = async {
                 loop {
                     let timeout = Duration::from_millis(rng.u64(..8));
-                    if let Some(guard) =
-                        unless_timed_out(barrier.enter_timeout(timeout).await).unwrap()
-                    {
-                        break guard;
+                    match barrier.enter_timeout(timeout).await {
+                        Ok(guard) => break guard,
+                        // `Lost` means that the round opened just as this member withdrew. The
+                        // test keeps that round open, so entering again is safe here.
+                        Err(error) => assert!(error.is_timed_out() || error.is_lost(), "{error}"),
                     }
                 }
             };
