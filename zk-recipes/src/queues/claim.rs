@@ -573,8 +573,10 @@ impl Claim {
                 return;
             }
             // Keep retrying, but let the session close with the application's last handle.
-            let (client, mut backoff) = (lease.client.downgrade(), backoff::Backoff::new());
-            let (nodes, token) = (lease.nodes.clone(), lease.token);
+            let client = lease.client.downgrade();
+            let mut backoff = backoff::Backoff::new();
+            let nodes = lease.nodes.clone();
+            let token = lease.token;
             drop((claimer, lease, pending));
             loop {
                 tokio::time::sleep(backoff.next_delay()).await;

@@ -152,7 +152,7 @@ pub(crate) struct Explanation {
     pub(crate) omitted: usize,
     /// Whether the lock's node is missing.
     pub(crate) is_missing: bool,
-    /// Whether the node exists and has no children, like that of a barrier that is set.
+    /// Whether the node exists and has no children, as a barrier does while it is set.
     pub(crate) is_childless: bool,
     /// `None` if the tree was not scanned for deadlocks.
     pub(crate) check: Option<DeadlockCheck>,
