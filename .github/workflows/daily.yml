@@ -23,6 +23,7 @@ jobs:
         step:
           - soak
           - recipe_chaos
+          - replay
           - fuzz
           - deny
     steps:

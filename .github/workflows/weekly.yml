@@ -30,6 +30,7 @@ jobs:
           - sim_bugs
           - procedures
           - slow_networks
+          - fault_table
           - integrations
           - other_clients
           - bench

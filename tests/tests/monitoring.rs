@@ -13,6 +13,7 @@ use testkit::log::{Level, LogCapture};
 use testkit::metrics::MetricsCapture;
 use testkit::wait::{wait_until, with_timeout};
 use tests::recipe::spawn_queued;
+use tests::recipe_support::jobs::now;
 use tests::server::TestServer;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::mpsc::error::SendError;
@@ -21,7 +22,7 @@ use zk_client::Client;
 use zk_recipes::cache::{CuratorCache, PersistentWatcher};
 use zk_recipes::config::Configuration;
 use zk_recipes::discovery::{ServiceDiscovery, ServiceInstance};
-use zk_recipes::jobs::{Clock, Guarantee, MissedPeriods, Schedule, ScheduledJob, Timestamp};
+use zk_recipes::jobs::{Guarantee, MissedPeriods, Schedule, ScheduledJob};
 use zk_recipes::locks::{InterProcessReadWriteLock, InterProcessSemaphoreV2, KeyedMutex};
 use zk_recipes::nodes::{GroupMember, PersistentNode};
 use zk_recipes::partitions::Partitioner;
@@ -231,13 +232,13 @@ async fn job_reports_runs_delays_and_skips() {
     let (_recorder, (log, _subscriber)) = (metrics.install(), LogCapture::start(Level::INFO));
     let (_server, client) = start().await;
     let schedule = Schedule::every(10 * SECOND).unwrap();
+    let started = now();
     let job = ScheduledJob::builder(&client, "/job", schedule, Guarantee::AtMostOnce)
         .missed_periods(MissedPeriods::RunLatest)
-        .clock(Clock::simulated(Timestamp::UNIX_EPOCH))
         .grace_period(Duration::ZERO)
-        .start(async |run| {
+        .start(async move |run| {
             sleep(25 * SECOND).await;
-            (run.scheduled_time().as_second() == 10)
+            (run.scheduled_time() == started + 10 * SECOND)
                 .then_some(())
                 .ok_or("late")
         });
@@ -257,7 +258,7 @@ async fn job_reports_runs_delays_and_skips() {
     let delays = metrics.samples("zk_recipes_job_delay_seconds{path=/job}");
     assert_eq!(delays, [0.0, 5.0, 0.0]);
     assert_eq!(metrics.value("zk_recipes_job_skips_total{path=/job}"), 2.0);
-    assert_span(&log, "zk_job_run", &["scheduled=1970", "succeeded"]);
+    assert_span(&log, "zk_job_run", &["scheduled=2023", "succeeded"]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -266,11 +267,13 @@ async fn job_reports_the_periods_that_it_gives_up_on_until_one_succeeds() {
     let _recorder = metrics.install();
     let (_server, client) = start().await;
     let schedule = Schedule::every(30 * SECOND).unwrap();
+    // Start at the beginning of a period.
+    sleep(10 * SECOND).await;
+    let started = now();
     let _job = ScheduledJob::builder(&client, "/job", schedule, Guarantee::AtLeastOnce)
         .retry(zk_client::retry::RetryNTimes::new(2, SECOND))
-        .clock(Clock::simulated(Timestamp::UNIX_EPOCH))
-        .start(async |run| {
-            (run.scheduled_time().as_second() > 60)
+        .start(async move |run| {
+            (run.scheduled_time() > started + 60 * SECOND)
                 .then_some(())
                 .ok_or("no")
         });
@@ -367,7 +370,6 @@ async fn start_recipes(client: &Client, base: &str) -> Box<dyn Any> {
     let (sender, mut started) = tokio::sync::mpsc::unbounded_channel();
     let schedule = Schedule::every(Duration::from_millis(50)).unwrap();
     let scheduled = ScheduledJob::builder(client, path("cron"), schedule, Guarantee::AtMostOnce);
-    let scheduled = scheduled.clock(Clock::simulated(Timestamp::UNIX_EPOCH));
     let on_run = sender.clone();
     let scheduled = scheduled.start(async move |run| {
         on_run.send(())?;

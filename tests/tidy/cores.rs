@@ -65,6 +65,8 @@ fn fs_k1_client_and_recipes_do_not_read_wall_clock() {
     for path in find_files("zk-client/src", &[".rs"])
         .into_iter()
         .chain(find_files("zk-recipes/src", &[".rs"]))
+        // This file provides the wall clock to the recipes below.
+        .filter(|path| path != "zk-client/src/wall_clock.rs")
         // This file reads the wall clock to compute a node's age, for display only.
         .filter(|path| path != "zk-recipes/src/contender/participant.rs")
         // This file records a service instance's registration time, also for display only.
@@ -75,7 +77,7 @@ fn fs_k1_client_and_recipes_do_not_read_wall_clock() {
         // Schedules are in wall-clock time. The lock that a run holds does not depend on it.
         .filter(|path| !path.starts_with("zk-recipes/src/jobs/"))
     {
-        for clock in ["SystemTime", "UNIX_EPOCH"] {
+        for clock in ["SystemTime", "UNIX_EPOCH", "wall_time("] {
             if read(&path).contains(clock) {
                 violations.push(format!("{path}: `{clock}`"));
             }

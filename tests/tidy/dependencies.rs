@@ -45,18 +45,25 @@ const BANNED_VERSIONS: [(&str, VersionPredicate, &str); 3] = [
 
 /// The allowed dependencies between workspace crates, as `(crate, dependencies)`. These limits also
 /// apply to dev-dependencies.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 7] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 8] = [
     ("zk-proto", &[]),
+    ("zk-seed", &[]),
     ("zk-auth/zk-gssapi", &[]),
     ("zk-auth", &["zk-gssapi"]),
     ("zk-zab", &["zk-proto"]),
     (
         "zk-client",
-        &["zk-proto", "zk-auth", "testkit", "zk-server-lite"],
+        &[
+            "zk-proto",
+            "zk-seed",
+            "zk-auth",
+            "testkit",
+            "zk-server-lite",
+        ],
     ),
     (
         "zk-server-lite",
-        &["zk-proto", "zk-zab", "zk-auth", "testkit"],
+        &["zk-proto", "zk-seed", "zk-zab", "zk-auth", "testkit"],
     ),
     // Any dependency added here would leak into the tests of both the client and the server.
     ("tests/testkit", &["zk-proto"]),

@@ -22,6 +22,7 @@ const SERVER_LAYERS: &[&str] = &[
     "config",
     "metrics",
     "state",
+    "random",
     "sync",
     "sys",
 ];

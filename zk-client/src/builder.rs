@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use zk_proto::frame::DEFAULT_MAX_FRAME_BYTES;
 use zk_proto::session::Secret;
 use zk_proto::{OpCode, ZPath};
+use zk_seed::WallClock;
 
 use crate::__private::Extensions;
 use crate::background::ErrorListeners;
@@ -40,6 +41,7 @@ use crate::security::{ConfigError, SaslConfig};
 use crate::session::{SessionState, StateHistory};
 use crate::sync::Mutex;
 use crate::view::View;
+use crate::wall_clock::default_wall_clock;
 
 /// The default session timeout. This and the default connection timeout are the same as in Curator.
 const DEFAULT_SESSION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -132,6 +134,7 @@ pub struct ClientBuilder {
     without_containers: bool,
     dedicated_thread: bool,
     follow_ensemble: bool,
+    pub(crate) wall_clock: Option<WallClock>,
 }
 
 impl fmt::Debug for ClientBuilder {
@@ -217,6 +220,7 @@ impl ClientBuilder {
             without_containers: false,
             dedicated_thread: false,
             follow_ensemble: false,
+            wall_clock: None,
         })
     }
 
@@ -733,6 +737,7 @@ impl ClientBuilder {
             servers: Mutex::new(Arc::clone(&hosts)),
             connection_timeout: self.connection_timeout,
             listeners: ErrorListeners::default(),
+            wall_clock: self.wall_clock.unwrap_or_else(default_wall_clock),
             runtime: dedicated_thread
                 .as_ref()
                 .map_or_else(Handle::current, |thread| thread.handle().clone()),

@@ -13,6 +13,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use zk_proto::session::{Secret, SessionPassword};
 use zk_proto::{OpCode, SessionId};
+use zk_seed::WallClock;
 
 use crate::__private::Extensions;
 use crate::background::ErrorListeners;
@@ -147,6 +148,7 @@ pub(crate) struct Shared {
     /// The current server list. The session task keeps its own copy.
     pub(crate) servers: Mutex<Arc<[Host]>>,
     pub(crate) listeners: ErrorListeners,
+    pub(crate) wall_clock: WallClock,
     /// The runtime that runs the session task.
     pub(crate) runtime: Handle,
 }

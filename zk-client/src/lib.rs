@@ -136,6 +136,7 @@ mod session;
 mod sync;
 mod sys;
 mod view;
+mod wall_clock;
 pub mod watch;
 
 pub use background::{BackgroundError, BackgroundErrors};

@@ -34,6 +34,7 @@
 //! | Connect without a port, or while tokio's time is paused | [`ZkServer::connector`] |
 //! | Require TLS or a SASL login | `ZkServerBuilder::tls` (feature `test-certs`), [`ZkServerBuilder::sasl_user`] |
 //! | Start an ensemble | [`ZkEnsemble::start`] |
+//! | Replay a failed test from its seed | `run_seeded` (feature `test-util`) |
 //!
 //! # Fault injection
 //!
@@ -72,6 +73,7 @@
 //! * `http` (default) enables the AdminServer, health probes and the Prometheus endpoint.
 //! * `kerberos` enables GSSAPI, and needs the system's Kerberos headers and libclang to build.
 //! * `test-certs` enables `ZkServerBuilder::tls`, which generates certificates.
+//! * `test-util` enables `run_seeded`, and tokio's feature of the same name.
 //! * `unstable-internals` exposes the server's internal modules to this repository's tests.
 //!   **Unstable:** these modules may change or be removed in any release.
 //!
@@ -116,6 +118,7 @@ mod admin;
 mod config;
 mod metrics;
 mod net;
+mod random;
 mod server;
 mod sync;
 mod sys;
@@ -137,6 +140,8 @@ pub use testing::{
     AfterDrop, Connecting, Fault, MembershipError, Network, Operation, RequestFilter, ZkEnsemble,
     ZkEnsembleBuilder, block_on,
 };
+#[cfg(feature = "test-util")]
+pub use testing::{run_seeded, run_seeded_at};
 
 pub use zk_auth::Secret;
 #[doc(no_inline)]

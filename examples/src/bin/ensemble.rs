@@ -53,7 +53,7 @@ async fn main() -> ExitCode {
 }
 
 async fn run() -> Result<bool, BoxError> {
-    let mut ensemble = ZkEnsemble::start(3).await?;
+    let mut ensemble = ZkEnsemble::builder().fast_failover().start().await?;
     let hosts = ensemble.connect_string();
     println!("four clients share the lock {PATH}/lock on {hosts}");
     // Retry immediately, so that backoff does not inflate the measured outage.

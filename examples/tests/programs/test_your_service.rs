@@ -1,12 +1,15 @@
 //! Fault injection tests, some of which appear in `docs/testing.md`.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::sync::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
 use zk_recipes::error::ErrorKind;
 use zk_recipes::zk_client::{Client, Outcome};
 use zk_recipes::{InterProcessMutex, LeaderLatch};
-use zk_server_lite::{AfterDrop, Operation, ZkEnsemble, ZkServer};
+use zk_server_lite::{AfterDrop, Operation, ZkEnsemble, ZkServer, run_seeded};
 
 #[tokio::test]
 async fn session_expiry_cancels_work() -> Result<(), Box<dyn std::error::Error>> {
@@ -119,7 +122,7 @@ async fn client_recovers_from_long_outage() -> Result<(), Box<dyn std::error::Er
     let session = replica.session_id();
 
     network.disconnect();
-    tokio::time::sleep(Duration::from_secs(3600)).await;
+    sleep(Duration::from_secs(3600)).await;
     assert!(server.sessions().is_empty());
 
     network.reconnect();
@@ -165,6 +168,30 @@ async fn lock_survives_leader_failure() -> Result<(), Box<dyn std::error::Error>
 }
 
 #[tokio::test(start_paused = true)]
+async fn frozen_leader_cancels_work() -> Result<(), Box<dyn std::error::Error>> {
+    let ensemble = ZkEnsemble::builder()
+        .tick_time(Duration::from_secs(2))
+        .init_limit(10)
+        .sync_limit(5)
+        .start()
+        .await?;
+    let client = Client::builder(ensemble.connect_string())?
+        .connector(ensemble.connector())
+        .session_timeout(Duration::from_secs(10)) // With 40 s, the work would continue.
+        .connect()
+        .await?;
+    let guard = InterProcessMutex::new(&client, "/locks/report")?
+        .acquire()
+        .await?;
+
+    ensemble.pause(ensemble.wait_for_leader().await);
+
+    let stopped = guard.run(sleep(Duration::from_secs(60))).await;
+    assert!(stopped.is_err());
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
 async fn minority_leader_stops_before_successor() -> Result<(), Box<dyn std::error::Error>> {
     let tick = Duration::from_secs(2); // As in production, which allows sessions of 40 s.
     let ensemble = ZkEnsemble::builder().tick_time(tick).start().await?;
@@ -187,6 +214,62 @@ async fn minority_leader_stops_before_successor() -> Result<(), Box<dyn std::err
     assert!(work.is_err() && stopped_at < started_at);
     assert!(next?.fencing_token() > term.fencing_token());
     Ok(())
+}
+
+#[test]
+fn workers_never_overlap() {
+    run_seeded(0..10, run_fault_schedule);
+}
+
+async fn run_fault_schedule(seed: u64) -> Result<(), Box<dyn std::error::Error>> {
+    let tick = Duration::from_secs(2);
+    let ensemble = ZkEnsemble::builder().tick_time(tick).start().await?;
+    let networks = [ensemble.network(), ensemble.network()];
+    let printer = Arc::new(Mutex::new(()));
+    let mut workers = JoinSet::new();
+    for network in &networks {
+        let client = Client::builder(ensemble.connect_string())?
+            .connector(network.connector())
+            .session_timeout(Duration::from_secs(10))
+            .connect()
+            .await?;
+        workers.spawn(print_reports(client, Arc::clone(&printer)));
+    }
+
+    let mut rng = fastrand::Rng::with_seed(seed);
+    for _ in 0..3 {
+        let member = rng.usize(..ensemble.len());
+        let network = &networks[rng.usize(..networks.len())];
+        match rng.u8(..3) {
+            0 => ensemble.pause(member),
+            1 => network.disconnect_from(&[member]),
+            _ => network.disconnect(),
+        }
+        sleep(Duration::from_secs(rng.u64(1..20))).await;
+        ensemble.resume(member);
+        network.reconnect();
+    }
+
+    // A spawned task's panic or error fails the test only if the task is joined.
+    if let Some(result) = workers.try_join_next() {
+        result??;
+    }
+    Ok(())
+}
+
+/// The code under test.
+async fn print_reports(client: Client, printer: Arc<Mutex<()>>) -> Result<(), zk_recipes::Error> {
+    let mutex = InterProcessMutex::new(&client, "/locks/printer")?;
+    loop {
+        let guard = mutex.acquire().await?;
+        let print = async {
+            let _in_use = printer.try_lock().expect("two workers are printing");
+            sleep(Duration::from_secs(15)).await;
+        };
+        if let Err(error) = guard.run(print).await {
+            println!("the report was canceled: {error}");
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -217,7 +300,7 @@ async fn session_survives_an_idle_hour() -> Result<(), Box<dyn std::error::Error
         .acquire()
         .await?;
 
-    tokio::time::sleep(Duration::from_secs(3600)).await; // Pings keep the session alive.
+    sleep(Duration::from_secs(3600)).await; // Pings keep the session alive.
 
     guard.verify().await?;
     server.pause();
@@ -262,7 +345,7 @@ fn guide_excerpts_match_this_file() {
         .skip(1)
         .filter_map(|block| block.split("```").next())
         .collect();
-    assert_eq!(shown.len(), 9, "the imports and eight tests");
+    assert_eq!(shown.len(), 11, "the imports and ten tests");
     for block in shown {
         assert!(source.contains(block), "{block}");
     }

@@ -91,7 +91,7 @@ async fn find_leader(replicas: &[Replica]) -> usize {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: waits for real timeouts"]
 async fn replicas_survive_failovers_and_exit_during_an_outage() -> Result<(), BoxError> {
-    let mut ensemble = ZkEnsemble::start(3).await?;
+    let mut ensemble = ZkEnsemble::builder().fast_failover().start().await?;
     let mut replicas = Vec::new();
     for id in ["web-1", "web-2", "web-3"] {
         replicas.push(Replica::start(&ensemble, id).await?);

@@ -1,14 +1,15 @@
 //! A job that records its runs, and a simulated service that runs it.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use testkit::proxy::Proxy;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
+use zk_client::__private::default_wall_clock;
 use zk_client::Client;
 use zk_recipes::jobs::{
-    Clock, Guarantee, JobBuilder, JobControl, JobStatus, Run, Schedule, ScheduledJob, Timestamp,
+    Guarantee, JobBuilder, JobControl, JobStatus, Run, Schedule, ScheduledJob, Timestamp,
 };
 
 use super::TICK;
@@ -36,7 +37,6 @@ pub struct Call {
 /// The calls of a job on all replicas.
 #[derive(Clone, Default)]
 pub struct History {
-    clock: Clock,
     calls: watch::Sender<Vec<Call>>,
     running: Arc<Mutex<()>>,
 }
@@ -59,7 +59,7 @@ impl History {
                 covers_from: run.covers_from(),
                 attempt: run.attempt(),
                 is_triggered: run.is_triggered(),
-                started: history.clock.now(),
+                started: now(),
                 succeeded: false,
                 token: run.fencing_token().get(),
                 overlapped: running.is_err(),
@@ -104,6 +104,17 @@ impl History {
     }
 }
 
+/// Returns the time on the simulated server's clock, or else on the system's.
+pub fn now() -> Timestamp {
+    default_wall_clock().now().try_into().unwrap()
+}
+
+/// Returns the time on a clock that is `seconds` ahead of the server's.
+pub fn skewed_time(seconds: i64) -> SystemTime {
+    let millis = now().as_millisecond() + seconds * 1000;
+    SystemTime::try_from(Timestamp::from_millisecond(millis).unwrap()).unwrap()
+}
+
 pub fn minutes(time: Timestamp) -> String {
     time.strftime("%H:%M").to_string()
 }
@@ -122,7 +133,6 @@ pub fn assert_consecutive(calls: &[Call], interval: Duration) {
 /// A simulated server, whose clock starts at 22:13:20 UTC.
 pub struct Service {
     pub server: TestServer,
-    pub clock: Clock,
     pub history: History,
     pub client: Client,
 }
@@ -130,34 +140,29 @@ pub struct Service {
 impl Service {
     pub async fn new() -> Self {
         let server = TestServer::simulated(TICK * 10);
-        let clock = Clock::simulated("2023-11-14T22:13:20Z".parse().unwrap());
         Self {
             client: server.client(MINUTE * 10).await,
-            history: History {
-                clock: clock.clone(),
-                ..History::default()
-            },
+            history: History::default(),
             server,
-            clock,
         }
     }
 
     pub async fn connect(&self) -> (Client, Proxy) {
-        let proxy = self.server.proxy();
-        proxy.latency(Duration::from_millis(2));
-        (proxy.client(SESSION_TIMEOUT).await, proxy)
+        self.connect_with_clock(|| skewed_time(0)).await
     }
 
-    /// Returns a clock that is `seconds` ahead of the server's.
-    pub fn skewed(&self, seconds: i64) -> Clock {
-        let clock = self.clock.clone();
-        Clock::from_fn(move || {
-            Timestamp::from_millisecond(clock.now().as_millisecond() + seconds * 1000).unwrap()
-        })
+    pub async fn connect_with_clock(
+        &self,
+        clock: impl Fn() -> SystemTime + Send + Sync + 'static,
+    ) -> (Client, Proxy) {
+        let proxy = self.server.proxy();
+        proxy.latency(Duration::from_millis(2));
+        let builder = proxy.builder(SESSION_TIMEOUT).wall_clock(clock);
+        (builder.connect().await.unwrap(), proxy)
     }
 
     pub fn job(&self, client: &Client, period: Duration, mode: Guarantee) -> JobBuilder {
-        ScheduledJob::builder(client, PATH, every(period), mode).clock(self.skewed(0))
+        ScheduledJob::builder(client, PATH, every(period), mode)
     }
 
     /// Returns a builder for a job that is due every minute.
@@ -174,7 +179,7 @@ impl Service {
     /// Sleeps until the server's clock shows `time`, given as `HH:MM:SS`.
     pub async fn until(&self, time: &str) {
         let time: Timestamp = format!("2023-11-14T{time}Z").parse().unwrap();
-        sleep(self.clock.now().duration_until(time).try_into().unwrap()).await;
+        sleep(now().duration_until(time).try_into().unwrap()).await;
     }
 
     pub fn control(&self) -> JobControl {

@@ -22,7 +22,7 @@ impl Ensemble {
         mut config: ServerConfig,
         on_disk: bool,
     ) -> Result<(Self, Members), String> {
-        let mut builder = ZkEnsemble::builder().members(VOTERS);
+        let mut builder = ZkEnsemble::builder().fast_failover().members(VOTERS);
         // The builder assigns a separate data directory to each member.
         if let Some(data) = config.data_dir.take().filter(|_| on_disk) {
             builder = builder.data_dir(data);

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, MutexGuard};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::{Bytes, BytesMut};
 use testkit::proxy::{DUPLEX_BYTES, Proxy};
@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use zk_proto::frame::{DEFAULT_MAX_FRAME_BYTES, FrameDecoder};
 use zk_proto::session::{ConnectRequest, Request, SessionPassword};
 use zk_proto::{OpCode, SessionId, Xid, Zxid};
+use zk_seed::WallClock;
 use zk_server_lite::engine::{Command, ConnId, Database, Engine, EngineConfig, PeerEvent};
 use zk_server_lite::state::Time;
 
@@ -49,11 +50,15 @@ struct State {
 
 impl Simulation {
     pub(super) fn start(config: EngineConfig) -> Self {
-        // Seed this thread's random number generators, which clients use for jitter and node names.
-        zk_client::__private::protected::seed_ids_for_simulation(testkit::seed());
+        let started = Instant::now();
+        let seed = testkit::seed();
+        // Give clients reproducible node names, and this server's wall clock.
+        let start = SystemTime::UNIX_EPOCH + Duration::from_millis(START_WALL_MS.unsigned_abs());
+        let wall_clock = WallClock::new(move || start + started.elapsed());
+        let seeded = (!zk_seed::is_active()).then(|| zk_seed::enter(seed, wall_clock));
         let database = Database::empty(config.extended_types);
         let server = Arc::new(Server {
-            started: Instant::now(),
+            started,
             has_jitter: std::env::var_os("ZK_TEST_JITTER").is_some(),
             state: Mutex::new(State {
                 engine: Engine::new(config, database, Time::default()),
@@ -62,7 +67,11 @@ impl Simulation {
             }),
             deadline_changed: Notify::new(),
         });
-        tokio::spawn(Arc::clone(&server).run_ticker());
+        let ticker = Arc::clone(&server).run_ticker();
+        tokio::spawn(async move {
+            let _until_shutdown = seeded;
+            ticker.await;
+        });
         Self(server)
     }
 

@@ -53,14 +53,30 @@ impl LogCapture {
             Dispatch::new(silent.finish())
         });
         let log = Self::default();
-        let writer = log.clone();
-        let subscriber = tracing_subscriber::fmt()
+        let guard = tracing::subscriber::set_default(log.subscriber(level));
+        (log, guard)
+    }
+
+    /// Captures the events of all threads. Use it only in a test that has its own process.
+    ///
+    /// # Panics
+    /// If the process already has a global subscriber.
+    #[must_use]
+    pub fn start_global(level: Level) -> Self {
+        let log = Self::default();
+        tracing::subscriber::set_global_default(log.subscriber(level))
+            .expect("the process should have no other subscriber");
+        log
+    }
+
+    fn subscriber(&self, level: Level) -> impl tracing::Subscriber + use<> {
+        let writer = self.clone();
+        tracing_subscriber::fmt()
             .with_max_level(level)
             .with_span_events(FmtSpan::CLOSE)
             .with_ansi(false)
             .with_writer(move || writer.clone())
-            .finish();
-        (log, tracing::subscriber::set_default(subscriber))
+            .finish()
     }
 
     /// Returns the output captured so far.

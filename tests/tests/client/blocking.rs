@@ -164,7 +164,10 @@ fn timeout_reports_whether_the_request_may_have_taken_effect() {
 
 #[test]
 fn session_survives_a_lost_reply_and_the_loss_of_the_leader() {
-    let mut ensemble = ZkEnsemble::start_blocking(3).unwrap();
+    let mut ensemble = ZkEnsemble::builder()
+        .fast_failover()
+        .start_blocking()
+        .unwrap();
     let leader = block_on(ensemble.wait_for_leader());
     let hosts = ensemble.member((leader + 1) % 3).unwrap().connect_string();
     let client = Client::connect(hosts).unwrap();

@@ -401,7 +401,10 @@ fn connect_to_member(
 
 #[test]
 fn partitioned_holder_is_unsafe_before_its_successor_starts() {
-    let ensemble = ZkEnsemble::start_blocking(3).unwrap();
+    let ensemble = ZkEnsemble::builder()
+        .fast_failover()
+        .start_blocking()
+        .unwrap();
     let (client, network) = connect_to_member(&ensemble, 0, SHORT_SESSION);
     let mutex = new_mutex(&client);
     let guard = mutex.acquire().unwrap();
@@ -421,7 +424,10 @@ fn partitioned_holder_is_unsafe_before_its_successor_starts() {
 
 #[test]
 fn lock_survives_a_lost_reply_and_the_loss_of_the_leader() {
-    let mut ensemble = ZkEnsemble::start_blocking(3).unwrap();
+    let mut ensemble = ZkEnsemble::builder()
+        .fast_failover()
+        .start_blocking()
+        .unwrap();
     let leader = block_on(ensemble.wait_for_leader());
     let (client, _network) = connect_to_member(&ensemble, (leader + 1) % 3, LONG_SESSION);
     client.create("/lock", "").send().unwrap();

@@ -16,6 +16,7 @@ mod locks;
 mod nodes;
 mod partitions;
 mod queues;
+mod seeded;
 mod two_phase_commit;
 mod typed;
 mod values;

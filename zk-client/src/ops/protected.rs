@@ -5,40 +5,20 @@
 //! lowercase and hyphenated. Each UUID identifies one create operation, including its retries. See
 //! [`Create::protected`](crate::Create::protected).
 
-#[cfg(feature = "unstable-internals")]
-use std::cell::RefCell;
-
 use uuid::Uuid;
 
 /// Length of the protection prefix: `_c_`, a 36-character UUID and `-`.
 pub const PREFIX_LEN: usize = 40;
 const PROTECTED_PREFIX: &str = "_c_";
 
-#[cfg(feature = "unstable-internals")]
-thread_local! {
-    static SEEDED_IDS: RefCell<Option<fastrand::Rng>> = const { RefCell::new(None) };
-}
-
 /// Returns a random (version 4) UUID for a node name.
+///
+/// In a seeded test, it comes from the seed, because some recipes order nodes by name.
 pub fn random_id() -> Uuid {
-    #[cfg(feature = "unstable-internals")]
-    if let Some(bits) = SEEDED_IDS.with_borrow_mut(|rng| rng.as_mut().map(|rng| rng.u128(..))) {
-        return uuid::Builder::from_random_bytes(bits.to_be_bytes()).into_uuid();
+    match zk_seed::random() {
+        Some(bits) => uuid::Builder::from_random_bytes(bits.to_be_bytes()).into_uuid(),
+        None => Uuid::new_v4(),
     }
-    Uuid::new_v4()
-}
-
-/// Seeds [`random_id`] on this thread, so that it returns a reproducible sequence.
-///
-/// Simulations need this because some recipes order nodes by name. Do not use it elsewhere: those
-/// recipes break if two processes generate the same ids.
-///
-/// Later calls on the same thread are ignored, so the sequence never restarts.
-#[cfg(feature = "unstable-internals")]
-pub fn seed_ids_for_simulation(seed: u64) {
-    SEEDED_IDS.with_borrow_mut(|rng| {
-        rng.get_or_insert_with(|| fastrand::Rng::with_seed(seed));
-    });
 }
 
 /// Returns the protection prefix `_c_<uuid>-` for the given UUID.

@@ -179,7 +179,14 @@ impl DistributedDoubleBarrier {
         let members = members.into_iter().enumerate();
         let participants = members.map(|(position, (name, member))| {
             let waits_for = (!is_open).then(|| path(READY_NODE));
-            Participant::new(path(&name), position, waits_for, member.data, &member.stat)
+            Participant::new(
+                &self.client,
+                path(&name),
+                position,
+                waits_for,
+                member.data,
+                &member.stat,
+            )
         });
         Ok(participants.collect())
     }

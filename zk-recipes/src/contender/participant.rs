@@ -7,6 +7,8 @@ use std::fmt;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use zk_client::__private::wall_time;
+use zk_client::Client;
 use zk_proto::{SessionId, Stat, ZPathBuf};
 
 use crate::guard::FencingToken;
@@ -86,6 +88,7 @@ impl fmt::Display for Ambiguity {
 
 impl Participant {
     pub(crate) fn new(
+        client: &Client,
         path: ZPathBuf,
         position: usize,
         waits_for: Option<ZPathBuf>,
@@ -100,7 +103,9 @@ impl Participant {
             data_length: usize::try_from(stat.data_length).unwrap_or(0),
             session: stat.ephemeral_owner,
             // If the server's clock is ahead of the local clock, report an age of zero.
-            age: created.elapsed().unwrap_or_default(),
+            age: wall_time(client)
+                .duration_since(created)
+                .unwrap_or_default(),
             position,
             waits_for,
             fencing_token: FencingToken::new(stat.czxid),
@@ -238,8 +243,12 @@ mod tests {
         }
     }
 
-    #[test]
-    fn explanation_includes_participants_and_unrelated_children() {
+    #[tokio::test]
+    async fn explanation_includes_participants_and_unrelated_children() {
+        let client = Client::builder("unreachable.invalid")
+            .unwrap()
+            .start()
+            .unwrap();
         let path = |name: &str| ZPathBuf::new(format!("/locks/a/{name}")).unwrap();
         let stat = |owner| Stat {
             ephemeral_owner: SessionId(owner),
@@ -256,9 +265,16 @@ mod tests {
         let explanation = Explanation {
             path: ZPathBuf::new("/locks/a").unwrap(),
             participants: vec![
-                Participant::new(first.clone(), 0, None, "10.0.0.1".into(), &stat(1)),
-                Participant::new(second.clone(), 1, Some(first), Bytes::new(), &stat(0)),
-                Participant::new(third, 2, Some(second), Bytes::new(), &stat(2)),
+                Participant::new(&client, first.clone(), 0, None, "10.0.0.1".into(), &stat(1)),
+                Participant::new(
+                    &client,
+                    second.clone(),
+                    1,
+                    Some(first),
+                    Bytes::new(),
+                    &stat(0),
+                ),
+                Participant::new(&client, third, 2, Some(second), Bytes::new(), &stat(2)),
             ],
             foreign_children: vec!["README".to_owned()],
         };

@@ -251,6 +251,7 @@ impl WaitQueue {
             let waits_for = entry.waits_for.map(|index| self.path_of(queue[index].name));
             let node = nodes.get(entry.name)?;
             Some(Participant::new(
+                &self.client,
                 self.path_of(entry.name),
                 position,
                 waits_for,

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use zk_client::__private::default_wall_clock;
 use zk_client::__private::protected::random_id;
 use zk_client::ZPath;
 
@@ -116,7 +117,7 @@ impl<T> ServiceInstance<T> {
             instance: Self {
                 name: name.into(),
                 id: random_id().to_string(),
-                registered_ms: to_epoch_millis(SystemTime::now()),
+                registered_ms: to_epoch_millis(default_wall_clock().now()),
                 ..Self::empty()
             },
         }

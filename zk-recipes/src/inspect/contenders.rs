@@ -124,7 +124,12 @@ async fn stat_children(
                 Err(error) if error.is_no_auth() => Some(Stat::default()),
                 stat => stat.map_err(|error| Error::from_client(parent.as_path(), error))?,
             };
-            let node = |stat| (Participant::new(path, 0, None, Bytes::new(), &stat), stat);
+            let node = |stat| {
+                (
+                    Participant::new(client, path, 0, None, Bytes::new(), &stat),
+                    stat,
+                )
+            };
             nodes.extend(stat.map(node));
         }
     }

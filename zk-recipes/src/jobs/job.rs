@@ -9,7 +9,6 @@ use zk_client::__private::protected;
 use zk_client::retry::{BoundedExponentialBackoff, RetryPolicy};
 use zk_client::{Client, IntoPath, local_address};
 
-use super::clock::Clock;
 use super::layout::{Paths, Registration};
 use super::replica::Replica;
 use super::rules::{Guarantee, MissedPeriods, Rules};
@@ -88,7 +87,6 @@ impl ScheduledJob {
             retry: None,
             run_timeout: None,
             grace_period: DEFAULT_GRACE_PERIOD,
-            clock: Clock::default(),
             max_clock_skew: DEFAULT_MAX_CLOCK_SKEW,
         }
     }
@@ -145,7 +143,6 @@ pub struct JobBuilder {
     retry: Option<Arc<dyn RetryPolicy>>,
     run_timeout: Option<Duration>,
     grace_period: Duration,
-    clock: Clock,
     max_clock_skew: Duration,
 }
 
@@ -190,12 +187,6 @@ impl JobBuilder {
     /// its [timeout](Self::run_timeout) has passed. Defaults to ten seconds.
     pub fn grace_period(mut self, grace_period: Duration) -> Self {
         self.grace_period = grace_period;
-        self
-    }
-
-    /// Replaces the system's clock, for tests.
-    pub fn clock(mut self, clock: Clock) -> Self {
-        self.clock = clock;
         self
     }
 
@@ -287,7 +278,6 @@ impl JobBuilder {
                 missed: self.missed,
                 retry: self.retry.unwrap_or_else(|| Arc::new(backoff)),
             },
-            clock: self.clock,
             max_clock_skew: self.max_clock_skew,
             run_timeout: self.run_timeout,
             grace_period: self.grace_period,

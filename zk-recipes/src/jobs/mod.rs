@@ -29,7 +29,6 @@ mod status;
 #[doc(no_inline)]
 pub use jiff::Timestamp;
 
-pub use self::clock::Clock;
 pub use self::control::JobControl;
 pub use self::job::{JobBuilder, ScheduledJob};
 pub use self::layout::Backlog;

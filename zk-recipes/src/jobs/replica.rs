@@ -16,7 +16,7 @@ use tracing::Instrument as _;
 use zk_client::__private::protected;
 use zk_client::{Client, Outcome};
 
-use super::clock::{Clock, add, between, sub};
+use super::clock::{add, between, local_time, sub};
 use super::control::create_control;
 use super::layout::{Control, Paths, decode, encode};
 use super::rules::{Period, Rules, Step, Stored};
@@ -50,7 +50,6 @@ pub(super) struct Replica {
     pub(super) control: CuratorCache,
     pub(super) replicas: CuratorCache,
     pub(super) rules: Rules,
-    pub(super) clock: Clock,
     pub(super) max_clock_skew: Duration,
     pub(super) run_timeout: Option<Duration>,
     pub(super) grace_period: Duration,
@@ -148,7 +147,7 @@ impl Replica {
         let [mut overdue, mut failed] = telemetry::jobs::levels(self.paths.root.as_path());
         loop {
             sleep(GAUGE_UPDATE_INTERVAL).await;
-            let now = self.clock.now();
+            let now = local_time(&self.client);
             let status = self.cached().and_then(|stored| {
                 let mut status = stored.status?;
                 status.apply(&stored.control, now);
@@ -274,10 +273,7 @@ impl Replica {
         let sent = Instant::now();
         let write = self.client.set_data(guard.path(), &*self.rules.replica.id);
         let stat = write.idempotent().await?;
-        let local = self.clock.now();
-        if self.clock.is_simulated {
-            return Ok(local);
-        }
+        let local = local_time(&self.client);
         // The stamp is up to a round trip old. That can delay a run, but must not count as skew.
         let stamp = Timestamp::from_millisecond(stat.mtime).unwrap_or(Timestamp::MAX);
         let ahead = between(stamp, local).saturating_sub(sent.elapsed());
@@ -319,12 +315,7 @@ impl Replica {
         Some(self.stored(Some(status), requests))
     }
 
-    fn stored(&self, status: Option<JobStatus>, mut control: Control) -> Stored {
-        if self.clock.is_simulated {
-            for request in &mut control.requests {
-                request.time = self.clock.now();
-            }
-        }
+    fn stored(&self, status: Option<JobStatus>, control: Control) -> Stored {
         let path = &self.paths.replicas;
         let nodes = self.replicas.children(path);
         Stored {

@@ -165,7 +165,7 @@ impl Source {
             };
             let version = stat.version;
             if self.last != LastYielded::Leader(path.clone(), version) {
-                let leader = Participant::new(path, 0, None, data, &stat);
+                let leader = Participant::new(&queue.client, path, 0, None, data, &stat);
                 return Ok(Some((leader, version)));
             }
         }

@@ -31,7 +31,14 @@ async fn read_leader(queue: &WaitQueue) -> Result<Option<Participant>, zk_client
             let mut nodes = queue.read_contenders(&names).await?;
             for (path, name) in batch.iter().zip(&names) {
                 if let Some(node) = nodes.remove(name) {
-                    let leader = Participant::new(path.clone(), 0, None, node.data, &node.stat);
+                    let leader = Participant::new(
+                        &queue.client,
+                        path.clone(),
+                        0,
+                        None,
+                        node.data,
+                        &node.stat,
+                    );
                     return Ok(Some(leader));
                 }
             }

@@ -565,7 +565,8 @@ impl Claim {
             let policy = has_failed.then_some(claimer.store.options.redelivery);
             let (released, history) = lease.release(policy).await;
             if !is_lost {
-                let _ = (claimer.released_tx).send((key, history.remaining_backoff(wall_ms())));
+                let backoff = history.remaining_backoff(wall_ms(&lease.client));
+                let _ = claimer.released_tx.send((key, backoff));
             }
             let is_refused = report_refusal(&lease.client, &lease.nodes, &released);
             let _ = result_tx.send(released.map_err(|error| lease.to_error(error)));
@@ -659,7 +660,7 @@ impl Lease {
             stored.items = contents.items.values().cloned().collect();
         }
         if let Some(policy) = policy {
-            stored.history = policy.after_failure(stored.history, wall_ms());
+            stored.history = policy.after_failure(stored.history, wall_ms(&self.client));
             *history = stored.history;
         }
         let data = envelope::encode(&stored.items, stored.history);

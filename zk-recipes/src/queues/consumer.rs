@@ -493,7 +493,7 @@ impl ConsumerTask {
 
     fn now(&self) -> Now {
         Now {
-            wall_ms: wall_ms(),
+            wall_ms: wall_ms(&self.claimer.store.client),
             monotonic: self.buffer.now(),
         }
     }

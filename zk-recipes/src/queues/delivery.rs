@@ -628,8 +628,8 @@ async fn apply(
 ) -> Result<(), Error> {
     let store = &claim.claimer.store;
     let policy = store.options.redelivery;
-    let history =
-        (action == Action::Requeue).then(|| policy.after_failure(claim.history, wall_ms()));
+    let history = (action == Action::Requeue)
+        .then(|| policy.after_failure(claim.history, wall_ms(&store.client)));
     let is_exhausted = history.is_some_and(|history| policy.is_exhausted(history));
     let target = match history {
         _ if action == Action::Ack => None,

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use zk_client::__private::wall_time;
 use zk_client::{Client, IntoPath, ZPath};
 
 use super::builder::{FromShared, HasSource, Queue, QueueBuilder, RawQueue};
@@ -445,7 +446,7 @@ impl<T: Send + 'static> DistributedDelayQueue<T> {
         items: impl IntoIterator<Item = impl IntoItem<T>>,
         delay: Duration,
     ) -> Put<'_> {
-        let now = SystemTime::now();
+        let now = wall_time(&self.shared.store.client);
         // If the delay overflows `SystemTime`, use a due time in the far future.
         let due = now.checked_add(delay);
         let latest = SystemTime::UNIX_EPOCH + Duration::from_millis(u64::from(u32::MAX) << 16);

@@ -2,6 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
+use zk_client::__private::wall_time;
+use zk_client::Client;
 use zk_client::retry::{BoundedExponentialBackoff, RetryPolicy as _};
 
 use super::names::to_millis;
@@ -86,9 +88,9 @@ impl RedeliveryPolicy {
     }
 }
 
-/// Returns the wall-clock time in milliseconds since the Unix epoch.
-pub(super) fn wall_ms() -> i64 {
-    let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+/// Returns the time on the client's wall clock, in milliseconds since the Unix epoch.
+pub(super) fn wall_ms(client: &Client) -> i64 {
+    let since_epoch = wall_time(client).duration_since(SystemTime::UNIX_EPOCH);
     to_millis(since_epoch.unwrap_or_default())
 }
 

@@ -5,6 +5,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
@@ -23,10 +24,12 @@ const DUPLEX_BUFFER_BYTES: usize = 64 << 10;
 /// Returned by [`ZkServer::connect_duplex`](crate::ZkServer::connect_duplex) and by connectors.
 ///
 /// A write fails with [`io::ErrorKind::Unsupported`] if the caller and the server use
-/// [different clocks](crate::ZkServer#paused-time).
+/// [different clocks](crate::ZkServer#paused-time). Once the server is dropped, writes are discarded
+/// and reads return EOF.
 pub struct InProcessStream {
     stream: DuplexStream,
     time: TimeSource,
+    is_server_dropped: Arc<AtomicBool>,
 }
 
 /// The `Debug` output omits the buffered bytes, because they may contain credentials.
@@ -43,8 +46,11 @@ impl InProcessStream {
         if !shared.hooks.should_refuse_connection() && !shared.shutdown.token().is_cancelled() {
             shared.poll_waker.add_pipe(server_end);
         }
-        let time = shared.clock.source.clone();
-        Self { stream, time }
+        Self {
+            stream,
+            time: shared.clock.source.clone(),
+            is_server_dropped: Arc::clone(&shared.hooks.is_dropped),
+        }
     }
 
     /// Cuts the connection in two, and returns the streams to the client and to the server. The
@@ -71,6 +77,11 @@ impl AsyncWrite for InProcessStream {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        // A test that ends drops its server before its clients send `closeSession`. An error would
+        // make them warn about a session that ended with the server.
+        if self.is_server_dropped.load(Ordering::Relaxed) {
+            return Poll::Ready(Ok(bytes.len()));
+        }
         self.time.check_caller()?;
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }

@@ -71,11 +71,13 @@ impl Launch {
     /// Starts the server and waits until the server accepts connections.
     pub(super) async fn start(self) -> Result<ZkServer, StartError> {
         (self.time.check_caller()).map_err(StartError::system("start the server"))?;
-        let (disk, peer, current) = (
-            Arc::clone(&self.disk),
-            self.peer.clone(),
-            self.current.clone(),
-        );
+        let disk = Arc::clone(&self.disk);
+        let current = self.current.clone();
+        let mut peer = self.peer.clone();
+        if let Some(peer) = &mut peer {
+            // On a later start, an empty disk has been wiped.
+            peer.is_known_new = false;
+        }
         let credentials = self.credentials.clone();
         let (driver, shared) = match self.time.clone() {
             TimeSource::System => {
@@ -184,8 +186,8 @@ impl Launch {
         let (config, disk) = (&self.config, Arc::clone(&self.disk));
         // Use a random seed rather than the current time, which can repeat if the machine has no
         // real-time clock or is a restored VM.
-        let seed =
-            getrandom::u64().map_err(StartError::system("generate a random session id seed"))?;
+        let seed = crate::random::u64()
+            .map_err(StartError::system("generate a random session id seed"))?;
         let standalone = |database, secret, now: Time| {
             Engine::new(EngineConfig::new(config, Some(secret), seed), database, now)
         };

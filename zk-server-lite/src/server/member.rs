@@ -93,10 +93,11 @@ pub(super) fn tcp_peer(
             tick_time: Duration::from_millis(server.tick_ms.into()),
             init_limit: config.init_limit,
             sync_limit: config.sync_limit,
-            peer_timeout: config.peer_timeout,
+            peer_timeout: Some(config.peer_timeout),
             max_epoch_wait: config.max_epoch_wait,
         },
         secret: config.session_secret.clone(),
+        is_known_new: false,
     })
 }
 

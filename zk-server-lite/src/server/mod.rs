@@ -9,6 +9,7 @@
 mod builder;
 mod in_process;
 mod launch;
+mod linger;
 mod member;
 mod prepared;
 pub(crate) mod runtime;
@@ -26,6 +27,7 @@ use std::future::{Ready, ready};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use zk_proto::{SessionId, Zxid};
 
@@ -38,6 +40,7 @@ use crate::storage::format::Disk;
 pub(crate) use in_process::CurrentServer;
 pub(crate) use launch::ClientCredentials;
 use launch::Launch;
+use linger::Linger;
 use prepared::MemoryState;
 use tasks::ServerTasks;
 pub(crate) use tasks::placeholder_address;
@@ -364,11 +367,17 @@ impl ZkServer {
 impl Drop for ZkServer {
     /// Stops the server and blocks until it has released its port and data directory.
     fn drop(&mut self) {
+        let mut linger = None;
         if let Some(shared) = self.shared.take() {
+            shared.hooks.is_dropped.store(true, Ordering::Relaxed);
+            linger = Some(Linger::new(&shared));
             shared.shutdown.trigger();
         }
         if let Some(driver) = self.driver.take() {
             driver.stop();
+        }
+        if let Some(linger) = linger {
+            linger.close();
         }
     }
 }

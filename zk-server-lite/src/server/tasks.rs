@@ -31,8 +31,16 @@ use crate::sync::Mutex;
 ///
 /// The name never resolves (RFC 6761), and shows why in the error of a client that tries TCP.
 pub(crate) fn placeholder_address(member: Option<ServerId>) -> (String, u16) {
-    let name = member.map_or_else(|| "server".to_owned(), |id| format!("member-{}", id.0 - 1));
-    (format!("{name}.paused-time.invalid"), 2181)
+    const FIRST_PORT: u16 = 2181;
+    let Some(id) = member else {
+        return ("server.paused-time.invalid".to_owned(), FIRST_PORT);
+    };
+    // The members share a host, so a reconfiguration would warn about equal ports.
+    let index = u16::try_from(id.0 - 1).unwrap_or_default();
+    (
+        format!("member-{index}.paused-time.invalid"),
+        FIRST_PORT.saturating_add(index),
+    )
 }
 
 /// Refuses the settings that need a socket or another process.

@@ -10,6 +10,8 @@ mod memory_transport;
 mod network;
 mod read_only;
 mod security;
+#[cfg(feature = "test-util")]
+mod seeded;
 mod server;
 
 pub use blocking::block_on;
@@ -18,3 +20,5 @@ pub use certificates::TestCertificates;
 pub use ensemble::{MembershipError, ZkEnsemble, ZkEnsembleBuilder};
 pub use faults::{AfterDrop, Fault, Operation, RequestFilter};
 pub use network::{Connecting, Network};
+#[cfg(feature = "test-util")]
+pub use seeded::{run_seeded, run_seeded_at};

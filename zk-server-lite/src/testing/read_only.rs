@@ -13,7 +13,7 @@ impl ZkEnsembleBuilder {
     /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
     /// use zk_server_lite::ZkEnsemble;
     ///
-    /// let ensemble = ZkEnsemble::builder().read_only_mode().start().await?;
+    /// let ensemble = ZkEnsemble::builder().fast_failover().read_only_mode().start().await?;
     /// ensemble.partition(&[&[0], &[1, 2]]);
     /// let isolated = ensemble.member(0).expect("member 0 is running");
     /// isolated.wait_read_only().await;

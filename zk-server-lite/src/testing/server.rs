@@ -1,6 +1,6 @@
 //! The fault injection methods of [`ZkServer`].
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use zk_proto::SessionId;
 
@@ -17,6 +17,29 @@ impl ZkServer {
     #[must_use]
     pub fn network(&self) -> Network {
         Network::new(Servers::One(self.current()))
+    }
+
+    /// Returns a function that reads the wall clock with which this server stamps its nodes.
+    ///
+    /// On [paused time](Self#paused-time), it advances with tokio's clock. Pass it to
+    /// `ClientBuilder::wall_clock` in `zk-client`, so that delay queues and scheduled jobs use it
+    /// too. On real time, it is the system's clock. It stays valid across restarts.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let server = zk_server_lite::ZkServer::start().await?;
+    /// let now = server.wall_clock();
+    /// let start = now();
+    /// tokio::time::sleep(Duration::from_secs(60)).await;
+    /// assert_eq!(now(), start + Duration::from_secs(60));
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn wall_clock(&self) -> impl Fn() -> SystemTime + Clone + Send + Sync + use<> {
+        let time = self.shared().clock.source.clone();
+        move || time.wall_time()
     }
 
     /// Expires a session as if it had timed out.

@@ -56,12 +56,18 @@ impl Activity {
 
     /// Returns whether the peer has sent nothing for long enough to be probed.
     pub(super) fn is_quiet(&self, core: &Core, now: Duration) -> bool {
-        now.saturating_sub(self.last_recv) >= core.timeouts.silence() / 2
+        let Some(silence) = core.timeouts.silence() else {
+            return false;
+        };
+        now.saturating_sub(self.last_recv) >= silence / 2
     }
 
     /// Returns whether the peer has sent nothing for the peer timeout.
     pub(super) fn is_silent(&self, core: &Core, now: Duration) -> bool {
-        now >= core.pauses_until && core.has_timed_out(now, self.last_recv, core.timeouts.silence())
+        let Some(silence) = core.timeouts.silence() else {
+            return false;
+        };
+        now >= core.pauses_until && core.has_timed_out(now, self.last_recv, silence)
     }
 
     pub(super) fn on_message(&mut self, now: Duration, message: &QuorumMessage) {

@@ -159,7 +159,7 @@ impl Member {
         };
         // L1: without the log that follows it, a fuzzy snapshot is not a consistent state.
         let has_partial_history = recovered.may_have_lost_log && durable.last_zxid != Zxid(0);
-        if recovered.may_have_lost_log && recovered.consent.is_none() {
+        if recovered.may_have_lost_log && recovered.consent.is_none() && !recovered.is_known_new {
             tracing::warn!(
                 sid = my_id.0,
                 zxid = %durable.last_zxid,

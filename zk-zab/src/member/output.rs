@@ -202,6 +202,9 @@ pub struct RecoveredState {
     /// Set this if the disk was empty, part of the log is missing, or the [`Write::MayHaveLostLog`]
     /// marker is set.
     pub may_have_lost_log: bool,
+    /// Whether the driver has just created this member, so that its empty disk needs no warning.
+    /// This affects only the log.
+    pub is_known_new: bool,
     /// Set if an operator lets the member vote although it may have lost its log (L5). If that vote
     /// is needed, the new epoch exceeds this one.
     pub consent: Option<Epoch>,

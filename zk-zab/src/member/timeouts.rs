@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+const MIN_PING_INTERVAL: Duration = Duration::from_micros(500);
 const MAX_PING_INTERVAL: Duration = Duration::from_millis(300);
 
 /// The quorum timeouts, as configured in `zoo.cfg`.
@@ -15,7 +16,9 @@ pub struct Timeouts {
     pub sync_limit: u32,
     /// How long a leader and a quorum of `zk-zab` members may be cut off from each other.
     /// `syncLimit` applies if it is shorter.
-    pub peer_timeout: Duration,
+    ///
+    /// With `None`, only `initLimit` and `syncLimit` apply, as in Apache ZooKeeper.
+    pub peer_timeout: Option<Duration>,
     /// How long a new leader waits for FOLLOWERINFO before it steps down because one of its voters
     /// is LOOKING again (`leader.maxTimeToWaitForEpoch`).
     pub max_epoch_wait: Option<Duration>,
@@ -33,7 +36,7 @@ impl Timeouts {
             tick_time,
             init_limit,
             sync_limit,
-            peer_timeout: Self::DEFAULT_PEER_TIMEOUT,
+            peer_timeout: Some(Self::DEFAULT_PEER_TIMEOUT),
             max_epoch_wait: None,
         }
     }
@@ -47,9 +50,9 @@ impl Timeouts {
     }
 
     /// Returns how long a peer that is expected to send heartbeats may send nothing before it
-    /// counts as silent (B7).
-    pub(super) fn silence(&self) -> Duration {
-        self.peer_timeout.min(self.sync())
+    /// counts as silent (B7), or `None` if it never does.
+    pub(super) fn silence(&self) -> Option<Duration> {
+        self.peer_timeout.map(|timeout| timeout.min(self.sync()))
     }
 
     /// Returns how long a disk may stall if the other members cannot do without it (B8, B11).
@@ -64,20 +67,26 @@ impl Timeouts {
     /// first four waits are short. Later ones back off, or learners that are slow to connect
     /// (because of DNS or latency, for example) would never get a leader.
     pub(super) fn quorum_wait(&self, failures: u32) -> Duration {
+        let Some(silence) = self.silence() else {
+            return self.init();
+        };
         let factor = 2u32.saturating_pow(failures.saturating_sub(3));
-        let wait = self.silence().saturating_mul(factor);
-        wait.min(self.init()).max(self.silence())
+        let wait = silence.saturating_mul(factor);
+        wait.min(self.init()).max(silence)
     }
 
     /// Returns how long an election avoids a candidate that failed to lead (E18). It outlasts that
     /// candidate's wait for a quorum, which may hold up some voters.
     pub(super) fn suspicion(&self) -> Duration {
-        self.silence().saturating_mul(2)
+        self.quorum_wait(0).saturating_mul(2)
     }
 
     /// Returns the interval between PINGs, and between heartbeats (B6).
     pub(super) fn ping_interval(&self) -> Duration {
-        let interval = (self.tick_time / 2).min(self.silence() / 4);
-        interval.clamp(Duration::from_micros(500), MAX_PING_INTERVAL)
+        let mut interval = self.tick_time / 2;
+        if let Some(silence) = self.silence() {
+            interval = interval.min(silence / 4).min(MAX_PING_INTERVAL);
+        }
+        interval.max(MIN_PING_INTERVAL)
     }
 }

@@ -195,7 +195,7 @@ fn b7_apache_members_receive_no_heartbeats() {
 fn b7_peer_timeout_is_configurable_up_to_sync_limit() {
     for (peer_timeout, expected) in [(3, 3), (30, 10)] {
         let timeouts = Timeouts {
-            peer_timeout: Duration::from_secs(peer_timeout),
+            peer_timeout: Some(Duration::from_secs(peer_timeout)),
             ..TIMEOUTS
         };
         let mut harness = Harness::looking_with(recovered(1..4), timeouts);

@@ -6,6 +6,7 @@ mod basics;
 mod digest_mismatch;
 mod disk_loss;
 mod fencing;
+mod healthy_logs;
 mod liveness;
 mod local_sessions;
 mod logs;

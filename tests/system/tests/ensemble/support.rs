@@ -5,9 +5,10 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use zk_client::{Client, ClientBuilder};
 use zk_server_lite::{ZkEnsemble, ZkEnsembleBuilder, ZkServer};
 
+/// Returns a builder with the timing of `zk-server`, which is what these tests are about.
 pub(crate) fn ensemble_builder() -> ZkEnsembleBuilder {
     testkit::reserve_fds(48);
-    ZkEnsemble::builder()
+    ZkEnsemble::builder().fast_failover()
 }
 
 pub(crate) async fn start_ensemble(members: usize) -> ZkEnsemble {

@@ -26,6 +26,7 @@ mod curator_values;
 mod deviations;
 mod differential;
 mod disk;
+mod fault_table;
 mod four_letter_words;
 mod frozen_servers;
 mod kazoo;

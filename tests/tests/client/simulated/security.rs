@@ -148,7 +148,10 @@ async fn lock_watch_and_identities_survive_reconnects_and_a_restart() {
 
 #[tokio::test]
 async fn secured_ensemble_keeps_a_session_through_the_loss_of_each_member() {
-    let ensemble = ZkEnsemble::builder().tls().sasl_user("app", "secret");
+    let ensemble = ZkEnsemble::builder()
+        .fast_failover()
+        .tls()
+        .sasl_user("app", "secret");
     let mut ensemble = ensemble.start().await.unwrap();
     let config = ClientConfig::default()
         .with_vars(ensemble.client_env())

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use testkit::wait::with_timeout;
-use tests::recipe_support::jobs::{History, SECOND, assert_consecutive, every};
+use tests::recipe_support::jobs::{History, SECOND, assert_consecutive, every, now};
 use tests::recipe_support::{
     FATES, assert_kind, assert_message, create, fails, ok, setup, setup_pair, setup_proxied,
     wait_for,
@@ -12,21 +12,13 @@ use zk_client::retry::{RetryForever, RetryNTimes};
 use zk_client::{Client, OpCode};
 use zk_recipes::jobs::Guarantee::{AtLeastOnce, AtMostOnce};
 use zk_recipes::jobs::{
-    Backlog, Clock, Guarantee, JobBuilder, JobControl, JobStatus, MissedPeriods, RunOutcome,
-    ScheduledJob, Timestamp,
+    Backlog, Guarantee, JobBuilder, JobControl, JobStatus, MissedPeriods, RunOutcome, ScheduledJob,
 };
 
 const PERIOD: Duration = Duration::from_millis(100);
 
-/// Returns a clock that agrees with the server's, which may be simulated.
-async fn server_clock(client: &Client, path: &str) -> Clock {
-    let probe = client.create(format!("{path}-clock"), "").await.unwrap();
-    let clock = Clock::simulated(Timestamp::from_millisecond(probe.stat.ctime).unwrap());
-    Clock::from_fn(move || clock.now())
-}
-
-fn job(client: &Client, path: &str, clock: &Clock, guarantee: Guarantee) -> JobBuilder {
-    ScheduledJob::builder(client, path, every(PERIOD), guarantee).clock(clock.clone())
+fn job(client: &Client, path: &str, guarantee: Guarantee) -> JobBuilder {
+    ScheduledJob::builder(client, path, every(PERIOD), guarantee)
 }
 
 #[tokio::test]
@@ -34,9 +26,8 @@ async fn replicas_run_each_period_once_and_anyone_can_read_the_status() {
     let (fixture, first, second) = setup_pair("job-once").await;
     let (path, history) = (&fixture.path, History::default());
     assert_eq!(ok(JobStatus::read(&first, path)).await, None);
-    let clock = server_clock(&first, path).await;
     let replicas = [&first, &second].map(|client| {
-        let builder = job(client, path, &clock, AtLeastOnce).id("web");
+        let builder = job(client, path, AtLeastOnce).id("web");
         history.start_sleeper(builder, PERIOD / 10)
     });
     with_timeout(history.wait(4)).await;
@@ -67,10 +58,9 @@ async fn lost_state_writes_neither_repeat_nor_skip_a_period() {
             for nth in 1..=3 {
                 let name = format!("job-lost-{guarantee:?}-{fate:?}-{nth}");
                 let (fixture, client, proxy) = setup_proxied(&name).await;
-                let clock = server_clock(&client, &fixture.path).await;
                 let (history, mut errors) = (History::default(), client.background_errors());
                 proxy.disconnect_at_request(OpCode::MULTI, nth, fate);
-                let builder = job(&client, &fixture.path, &clock, guarantee);
+                let builder = job(&client, &fixture.path, guarantee);
                 let replica = history.start_sleeper(builder, Duration::ZERO);
                 let calls = with_timeout(history.wait(2)).await;
                 ok(replica.shutdown()).await;
@@ -90,12 +80,7 @@ async fn foreign_state_is_reported_and_left_alone() {
     let (path, history) = (&fixture.path, History::default());
     let (state, mut errors) = (format!("{path}/state"), client.background_errors());
     create(&client, &state, r#"{"owner": "billing"}"#).await;
-    let builder = job(
-        &client,
-        path,
-        &server_clock(&client, path).await,
-        AtMostOnce,
-    );
+    let builder = job(&client, path, AtMostOnce);
     let replica = history.start_sleeper(builder, Duration::ZERO);
     let error = with_timeout(errors.next()).await.unwrap().to_string();
     assert!(error.contains("does not contain a job's data"), "{error}");
@@ -111,7 +96,7 @@ async fn foreign_state_is_reported_and_left_alone() {
 #[tokio::test]
 async fn contradictory_options_are_rejected() {
     let (fixture, client) = setup("job-options").await;
-    let job = |guarantee| job(&client, &fixture.path, &Clock::default(), guarantee);
+    let job = |guarantee| job(&client, &fixture.path, guarantee);
     let skip = MissedPeriods::SkipAfter;
     for (builder, reason) in [
         (job(AtLeastOnce).missed_periods(skip(SECOND)), "cannot skip"),
@@ -133,8 +118,7 @@ async fn another_process_pauses_triggers_skips_and_resumes() {
     let (path, history) = (&fixture.path, History::default());
     let control = JobControl::new(&operator, path).unwrap();
     assert_message(&fails(control.pause()).await, "no scheduled job");
-    let clock = server_clock(&client, path).await;
-    let replica = history.start_sleeper(job(&client, path, &clock, AtLeastOnce), Duration::ZERO);
+    let replica = history.start_sleeper(job(&client, path, AtLeastOnce), Duration::ZERO);
     with_timeout(history.wait(1)).await;
     ok(control.pause()).await;
     ok(control.trigger()).await;
@@ -142,7 +126,7 @@ async fn another_process_pauses_triggers_skips_and_resumes() {
     wait_for("the triggered run, and a backlog", async || {
         let status = status().await;
         let run = status.last_run().unwrap();
-        run.is_triggered && run.finished.is_some() && status.next_run.unwrap() < clock.now()
+        run.is_triggered && run.finished.is_some() && status.next_run.unwrap() < now()
     })
     .await;
     let (paused, calls) = (status().await, history.calls().len());
@@ -166,9 +150,8 @@ async fn job_that_was_created_paused_starts_paused() {
     assert!(created.paused_since.is_some() && created.next_run.is_none());
     assert_message(&fails(control.trigger()).await, "no replica has started");
 
-    let clock = server_clock(&client, path).await;
-    let replica = history.start_sleeper(job(&client, path, &clock, AtMostOnce), Duration::ZERO);
-    let is_old = |time| time + PERIOD * 2 < clock.now();
+    let replica = history.start_sleeper(job(&client, path, AtMostOnce), Duration::ZERO);
+    let is_old = |time| time + PERIOD * 2 < now();
     wait_for("a backlog", async || {
         status().await.next_run.is_some_and(is_old)
     })
@@ -193,12 +176,7 @@ async fn job_that_was_created_paused_starts_paused() {
 async fn rolling_deploy_loses_neither_a_period_nor_a_trigger() {
     let (fixture, client) = setup("job-deploy").await;
     let (path, history) = (&fixture.path, History::default());
-    let builder = job(
-        &client,
-        path,
-        &server_clock(&client, path).await,
-        AtLeastOnce,
-    );
+    let builder = job(&client, path, AtLeastOnce);
     let builder = builder
         .retry(RetryNTimes::new(0, SECOND))
         .grace_period(Duration::ZERO);

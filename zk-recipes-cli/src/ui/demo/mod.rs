@@ -33,7 +33,7 @@ pub(super) struct Demo {
 
 impl Demo {
     pub(super) async fn start() -> Result<Self, Failure> {
-        let builder = ZkEnsemble::builder().members(MEMBERS);
+        let builder = ZkEnsemble::builder().fast_failover().members(MEMBERS);
         let builder = builder.configure(|config| config.four_letter_words = Whitelist::All);
         let ensemble = builder.start().await;
         let ensemble = ensemble

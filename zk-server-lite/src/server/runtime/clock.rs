@@ -29,13 +29,11 @@ impl TimeSource {
         if !is_time_paused() {
             return Self::System;
         }
-        // Tokio's clock starts at the system's. Using that origin gives all servers on a runtime the
-        // same wall clock, whenever they start.
-        static ORIGIN: LazyLock<(Instant, SystemTime)> =
-            LazyLock::new(|| (Instant::now(), SystemTime::now()));
         let now = tokio::time::Instant::now().into_std();
-        // One of these two durations saturates at zero.
-        let wall = ORIGIN.1 + (now - ORIGIN.0) - (ORIGIN.0 - now);
+        let wall = match zk_seed::wall_clock() {
+            Some(clock) => clock.now(),
+            None => wall_time_at(now),
+        };
         Self::Paused {
             runtime: Handle::current(),
             origin: (now, wall),
@@ -72,6 +70,13 @@ impl TimeSource {
         }
     }
 
+    pub(crate) fn wall_time(&self) -> SystemTime {
+        match self {
+            Self::System => SystemTime::now(),
+            Self::Paused { origin, .. } => origin.1 + (self.now() - origin.0),
+        }
+    }
+
     fn now(&self) -> Instant {
         match self {
             Self::System => Instant::now(),
@@ -105,13 +110,21 @@ impl Clock {
     ///
     /// Use this only for ctime, mtime and transaction timestamps.
     pub(crate) fn wall_ms(&self) -> i64 {
-        let now = match self.source {
-            TimeSource::System => SystemTime::now(),
-            TimeSource::Paused { origin, .. } => origin.1 + (self.source.now() - origin.0),
-        };
+        let now = self.source.wall_time();
         let since_epoch = now.duration_since(UNIX_EPOCH).unwrap_or_default();
         i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX)
     }
+}
+
+/// Converts a reading of tokio's paused clock to wall-clock time.
+///
+/// Tokio's clock starts at the system's. Using that origin gives all servers on a runtime the same
+/// wall clock, whenever they start.
+fn wall_time_at(instant: Instant) -> SystemTime {
+    static ORIGIN: LazyLock<(Instant, SystemTime)> =
+        LazyLock::new(|| (Instant::now(), SystemTime::now()));
+    // One of these two durations saturates at zero.
+    ORIGIN.1 + (instant - ORIGIN.0) - (ORIGIN.0 - instant)
 }
 
 /// Returns whether time is paused in the calling runtime.

@@ -392,6 +392,16 @@ impl ConnHandle {
         self.advance_close_state(ABORTED)
     }
 
+    /// Returns a second handle to the TCP socket, or `None` if there is no socket or no free file
+    /// descriptor.
+    pub(crate) fn duplicate_socket(&self) -> Option<std::net::TcpStream> {
+        let Transport::Tcp(stream) = &self.transport else {
+            return None;
+        };
+        let socket = socket2::SockRef::from(stream).try_clone().ok()?;
+        Some(socket.into())
+    }
+
     /// Calls [`abort`](Self::abort) and shuts the socket down immediately, even if another thread
     /// still holds this handle.
     pub(crate) fn shutdown_socket(&self) {

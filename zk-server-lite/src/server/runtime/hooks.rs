@@ -46,6 +46,8 @@ pub(crate) struct Hooks {
     pub(crate) runtime: OnceLock<Handle>,
     /// Whether the whole server is paused.
     pub(crate) paused: watch::Sender<bool>,
+    /// Whether the server was dropped, as opposed to stopped in a way that allows a restart.
+    pub(crate) is_dropped: Arc<AtomicBool>,
     crashed: AtomicBool,
 }
 

@@ -28,6 +28,8 @@ pub(crate) struct QuorumPeer {
     ///
     /// `None` if some members may be running Apache ZooKeeper.
     pub(crate) secret: Option<Secret>,
+    /// Whether this is the first start of a member that a test has created.
+    pub(crate) is_known_new: bool,
 }
 
 /// A running member's connection to its ensemble.
@@ -47,9 +49,10 @@ impl QuorumPeer {
     pub(crate) fn start_zab(
         &self,
         membership: Membership,
-        recovered: RecoveredState,
+        mut recovered: RecoveredState,
         now: Time,
     ) -> Member {
+        recovered.is_known_new = self.is_known_new;
         Member::start(
             now.since(Time::default()),
             self.id,

@@ -227,7 +227,10 @@ impl Shared {
     pub(crate) fn drop_all_connections(&self) {
         // Ignoring lock poisoning is safe here, because this code does not access the engine.
         let mut locked = self.locked.lock();
-        locked.conns.clear();
+        // Dropping a connection wakes its client, so a replay needs a fixed order.
+        let mut conns: Vec<_> = locked.conns.drain().collect();
+        conns.sort_unstable_by_key(|(conn_id, _)| *conn_id);
+        drop(conns);
         locked.conns_per_ip.clear();
         drop(locked);
         // Drop any pipes that arrived too late for the poller to accept.

@@ -18,6 +18,13 @@ const SECRET_LEN: usize = 32;
 /// Generates a new secret without storing it, for a server that has no data directory.
 pub fn random_session_secret() -> io::Result<Secret> {
     let mut bytes = [0; SECRET_LEN];
+    crate::random::fill(&mut bytes)?;
+    Ok(bytes.into())
+}
+
+/// Generates a secret to store. It never comes from a test's seed, because it outlives the test.
+fn persistent_session_secret() -> io::Result<Secret> {
+    let mut bytes = [0; SECRET_LEN];
     getrandom::fill(&mut bytes).map_err(io::Error::other)?;
     Ok(bytes.into())
 }
@@ -39,7 +46,7 @@ pub fn open_session_secret(disk: &dyn Disk, dir: &Path) -> Result<Secret, Storag
                 expected: "a 32-byte secret; deleting the file only ends all sessions",
             }),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let secret = random_session_secret()
+            let secret = persistent_session_secret()
                 .map_err(StorageError::io("generate a session secret for", &path))?;
             disk::write_atomically(disk, &path, &dir.join(TEMP_SECRET_FILE), secret.expose())
                 .map_err(StorageError::io("write", &path))?;

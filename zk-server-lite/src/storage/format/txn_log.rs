@@ -17,9 +17,9 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Instant;
 
 use bytes::BytesMut;
+use tokio::time::Instant;
 use zk_proto::Zxid;
 use zk_proto::jute::Encode;
 use zk_proto::txn::FileHeader;

@@ -22,8 +22,8 @@ pub use snapshot::SnapshotJob;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::time::Instant;
 
+use tokio::time::Instant;
 use zk_proto::Zxid;
 use zk_zab::{Epoch, EpochEnds, Txn, Write};
 

@@ -1,13 +1,12 @@
 //! Locking and recovery of the data directory at startup.
 
 use std::collections::VecDeque;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
 
 use bytes::BytesMut;
+use tokio::time::Instant;
 use zk_proto::Zxid;
 use zk_proto::quorum::ServerId;
 use zk_zab::{Epoch, Membership, RecoveredState};
@@ -177,6 +176,7 @@ impl Store {
             log_start,
             epoch_ends: ends,
             may_have_lost_log: lost.is_some(),
+            is_known_new: false,
             consent,
             // Apache ZooKeeper may have left uncommitted transactions between the repeated ones.
             needs_snapshot: report.has_overlap && database.digest_mismatch().is_some(),
@@ -432,6 +432,5 @@ impl Store {
 }
 
 fn random(dir: &Path) -> Result<u64, StorageError> {
-    let number = getrandom::u64().map_err(io::Error::other);
-    number.map_err(StorageError::io("generate a random id for", dir))
+    crate::random::u64().map_err(StorageError::io("generate a random id for", dir))
 }

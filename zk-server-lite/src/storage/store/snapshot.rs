@@ -11,9 +11,9 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
 
 use bytes::BytesMut;
+use tokio::time::Instant;
 use zk_proto::txn::SnapshotDigest;
 
 use super::Files;

@@ -23,6 +23,10 @@ use crate::testing::memory_transport::{MemberTransport, MemoryTransport, server_
 /// The data directory path for members that use in-memory storage.
 const MEMORY_DATA_DIR: &str = "/zookeeper";
 
+/// The values of `initLimit` and `syncLimit` in Apache ZooKeeper's `zoo_sample.cfg`.
+const DEFAULT_INIT_LIMIT: u32 = 10;
+const DEFAULT_SYNC_LIMIT: u32 = 5;
+
 /// A builder for a [`ZkEnsemble`], created by [`ZkEnsemble::builder`].
 ///
 /// By default, the ensemble has three members, and each member uses the same default settings as
@@ -33,6 +37,9 @@ pub struct ZkEnsembleBuilder {
     voters: usize,
     observers: usize,
     dir: Option<PathBuf>,
+    init_limit: u32,
+    sync_limit: u32,
+    peer_timeout: Option<Duration>,
     server: ZkServerBuilder,
 }
 
@@ -42,6 +49,9 @@ impl Default for ZkEnsembleBuilder {
             voters: 3,
             observers: 0,
             dir: None,
+            init_limit: DEFAULT_INIT_LIMIT,
+            sync_limit: DEFAULT_SYNC_LIMIT,
+            peer_timeout: None,
             server: ZkServer::builder(),
         }
     }
@@ -98,9 +108,58 @@ impl ZkEnsembleBuilder {
         })
     }
 
-    /// Sets the tick length (`tickTime`) for all members.
+    /// Sets the tick length (`tickTime`) for all members. Defaults to 500 ms.
+    ///
+    /// Production ensembles typically use two seconds. Session timeouts are limited to between 2
+    /// and 20 ticks.
     pub fn tick_time(mut self, tick: Duration) -> Self {
         self.server = self.server.tick_time(tick);
+        self
+    }
+
+    /// Sets how many ticks a new leader and its followers wait for each other to connect and sync
+    /// (`initLimit`). Defaults to 10.
+    pub fn init_limit(mut self, ticks: u32) -> Self {
+        self.init_limit = ticks;
+        self
+    }
+
+    /// Sets how many ticks a leader and a follower wait for each other once they serve clients
+    /// (`syncLimit`). Defaults to 5.
+    ///
+    /// If the leader is paused or partitioned, nothing commits for about this long. Use your
+    /// production ensemble's value and [tick](Self::tick_time), because that pause decides whether
+    /// lock holders can keep working.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use zk_server_lite::ZkEnsemble;
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let builder = ZkEnsemble::builder().tick_time(Duration::from_secs(2));
+    /// let ensemble = builder.init_limit(10).sync_limit(5).start().await?;
+    /// let leader = ensemble.wait_for_leader().await;
+    ///
+    /// ensemble.pause(leader);
+    /// tokio::time::sleep(Duration::from_secs(8)).await;
+    /// assert_eq!(ensemble.leader(), Some(leader));
+    /// tokio::time::sleep(Duration::from_secs(4)).await;
+    /// assert_ne!(ensemble.wait_for_leader().await, leader);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn sync_limit(mut self, ticks: u32) -> Self {
+        self.sync_limit = ticks;
+        self
+    }
+
+    /// Uses the timing of `zk-server`, whose members give up on a silent leader after 1.2 seconds.
+    ///
+    /// By default, they wait for [`syncLimit`](Self::sync_limit), as Apache ZooKeeper does. Use this
+    /// if you deploy on `zk-server`, or to shorten a test on real time. A test that passes with it
+    /// may fail on Apache ZooKeeper.
+    pub fn fast_failover(mut self) -> Self {
+        self.peer_timeout = Some(Timeouts::DEFAULT_PEER_TIMEOUT);
         self
     }
 
@@ -145,7 +204,8 @@ impl ZkEnsembleBuilder {
     ///
     /// # Panics
     ///
-    /// Panics if there are no voting members, or more than 255 members in total.
+    /// Panics if there are no voting members or more than 255 members in total, or if `initLimit`
+    /// or `syncLimit` is zero.
     ///
     /// # Cancellation
     ///
@@ -161,6 +221,14 @@ impl ZkEnsembleBuilder {
             "an ensemble is limited to 255 members because session ids store the server id in one \
              byte"
         );
+        assert!(
+            self.init_limit > 0 && self.sync_limit > 0,
+            "`init_limit` and `sync_limit` must be at least one tick"
+        );
+        let timeouts = Timeouts {
+            peer_timeout: self.peer_timeout,
+            ..Timeouts::new(self.server.tick(), self.init_limit, self.sync_limit)
+        };
         let (mut sets_directory, mut reconfig_enabled) = (false, false);
         let mut server = self.server.configure(|config| {
             sets_directory = config.data_dir.is_some() || config.data_log_dir.is_some();
@@ -188,6 +256,7 @@ impl ZkEnsembleBuilder {
                 dir: self.dir,
                 secret,
                 time,
+                timeouts,
                 reconfig_enabled,
             }),
         };
@@ -198,8 +267,12 @@ impl ZkEnsembleBuilder {
         let config = QuorumConfig::new(lines, BTreeMap::new(), &BTreeMap::new());
         let mut membership = Membership::from(config.expect("there is a voter"));
         membership.reconfig_enabled = reconfig_enabled;
+        // If only some members have data, the others have lost theirs.
+        let is_new = !(0..total).any(|index| ensemble.template.has_data(index));
         for port in ports {
-            ensemble.start_next(membership.clone(), port).await?;
+            ensemble
+                .start_next(membership.clone(), port, is_new)
+                .await?;
         }
         ensemble.wait_until_serving().await;
         Ok(ensemble)
@@ -212,8 +285,22 @@ pub(super) struct MemberTemplate {
     server: ZkServerBuilder,
     dir: Option<PathBuf>,
     secret: Secret,
-    time: TimeSource,
+    pub(super) time: TimeSource,
+    timeouts: Timeouts,
     pub(super) reconfig_enabled: bool,
+}
+
+impl MemberTemplate {
+    /// Returns the data directory of the member at `index`, unless the data is in memory.
+    fn member_dir(&self, index: usize) -> Option<PathBuf> {
+        let dir = self.dir.as_ref()?;
+        Some(dir.join(server_id(index).to_string()))
+    }
+
+    /// Returns whether an earlier ensemble has left a directory for the member at `index`.
+    pub(super) fn has_data(&self, index: usize) -> bool {
+        self.member_dir(index).is_some_and(|dir| dir.exists())
+    }
 }
 
 impl ZkEnsemble {
@@ -240,17 +327,18 @@ impl ZkEnsemble {
         Ok((line, port))
     }
 
-    /// Starts the member with the next index.
+    /// Starts the member with the next index. It is new if it has never had any data.
     pub(super) async fn start_next(
         &mut self,
         membership: Membership,
         port: Option<TcpListener>,
+        is_new: bool,
     ) -> Result<(), StartError> {
         let (index, template) = (self.members.len(), &self.template);
         let id = server_id(index);
         self.transport.add_member(index);
         let storage = MemberStorage {
-            dir: template.dir.as_ref().map(|dir| dir.join(id.to_string())),
+            dir: template.member_dir(index),
         };
         (storage.remove_config()).map_err(StartError::system("remove an earlier configuration"))?;
         let peer = QuorumPeer {
@@ -260,8 +348,9 @@ impl ZkEnsemble {
             }),
             id,
             membership,
-            timeouts: Timeouts::new(template.server.tick(), 10, 5),
+            timeouts: template.timeouts,
             secret: Some(template.secret.clone()),
+            is_known_new: is_new,
         };
         let dir = (storage.dir.clone()).unwrap_or_else(|| MEMORY_DATA_DIR.into());
         let builder = template.server.clone().data_dir(dir).configure(|config| {

@@ -116,7 +116,8 @@ impl ZkEnsemble {
         let index = self.members.len();
         let (line, port) = self.reserve(index, is_observer)?;
         self.transport.place_beside(index, leader);
-        self.start_next(membership, port).await?;
+        let is_new = !self.template.has_data(index);
+        self.start_next(membership, port, is_new).await?;
         if let Err(error) = self.set_line(line.id, Some(&line)).await {
             self.members[index].is_listed = false;
             self.kill(index).await;

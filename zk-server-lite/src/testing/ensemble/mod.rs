@@ -10,7 +10,7 @@ use std::fmt::Display;
 use std::future::{Ready, ready};
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use zk_zab::Role;
 
@@ -45,6 +45,12 @@ use builder::{MemberStorage, MemberTemplate};
 /// # })?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
+///
+/// # Timing
+///
+/// Members give up on a silent peer when Apache ZooKeeper would: after `syncLimit` ticks, or
+/// `initLimit` ticks during a sync. The builder sets [both](ZkEnsembleBuilder::sync_limit), and can
+/// opt in to the [faster failover](ZkEnsembleBuilder::fast_failover) of `zk-server`.
 ///
 /// # Paused time
 ///
@@ -172,6 +178,12 @@ impl ZkEnsemble {
         move |host| ready(servers.find(&host).and_then(|(_, server)| server.connect()))
     }
 
+    /// Returns a function that reads the members' wall clock. See [`ZkServer::wall_clock`].
+    pub fn wall_clock(&self) -> impl Fn() -> SystemTime + Clone + Send + Sync + use<> {
+        let time = self.template.time.clone();
+        move || time.wall_time()
+    }
+
     /// Creates a simulated network that can delay a client's traffic, or partition the client from
     /// some or all members.
     ///
@@ -235,8 +247,8 @@ impl ZkEnsemble {
     ///
     /// This waits indefinitely if there is no quorum. After the leader is [killed](Self::kill),
     /// this method returns the new leader. After [`pause`](Self::pause) or
-    /// [`partition`](Self::partition), it continues to return the old leader for a short time,
-    /// until the other members have elected a new one.
+    /// [`partition`](Self::partition), it continues to return the old leader until that one
+    /// steps down or is replaced, which takes `syncLimit` ticks.
     ///
     /// # Cancellation
     ///
@@ -247,7 +259,7 @@ impl ZkEnsemble {
 
     /// Waits until all running members have the same leader and are serving clients.
     ///
-    /// Members take a few ticks to notice a [`partition`](Self::partition) or a
+    /// Members take `syncLimit` ticks to notice a [`partition`](Self::partition) or a
     /// [`pause`](Self::pause). Once one of them has lost its leader, this waits until it rejoins.
     ///
     /// # Cancellation
@@ -403,8 +415,9 @@ impl ZkEnsemble {
     ///
     /// As with TCP, no connection is closed: messages wait, and arrive once the partition heals.
     ///
-    /// A member that is cut off from the quorum keeps responding to reads and pings for up to five
-    /// ticks. During that time, the leader may expire client sessions without the clients noticing.
+    /// A member that is cut off from the quorum keeps responding to reads and pings for up to
+    /// `syncLimit` ticks. During that time, the leader may expire client sessions without the
+    /// clients noticing.
     ///
     /// # Panics
     ///

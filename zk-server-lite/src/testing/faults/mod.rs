@@ -190,7 +190,7 @@ impl Shared {
             .update_rules(|rules| rules.remove_if(should_clear));
         // A server that has shut down has no connections to resume.
         let Ok(locked) = self.lock() else { return };
-        let resumed: Vec<_> = {
+        let mut resumed: Vec<_> = {
             let rules = self.faults().rules.lock();
             let is_paused = |conn: &ConnHandle| {
                 rules
@@ -202,6 +202,8 @@ impl Shared {
             conns.cloned().collect()
         };
         drop(locked);
+        // The order of a hash table would differ between the replays of a test.
+        resumed.sort_unstable_by_key(|conn| conn.id);
         for conn in resumed {
             if conn.is_blackholed() {
                 conn.stop_blackhole();

@@ -304,7 +304,7 @@ fn mntr_output_suits_collectd(mode: Mode) {
 
 #[tokio::test]
 async fn leader_reports_removed_member_as_non_voting_follower() {
-    let builder = ZkEnsemble::builder().reconfig_enabled();
+    let builder = ZkEnsemble::builder().fast_failover().reconfig_enabled();
     let ensemble = builder
         .configure(|config| config.skip_acl = true)
         .start()
@@ -329,7 +329,10 @@ async fn leader_reports_removed_member_as_non_voting_follower() {
 
 #[tokio::test]
 async fn leader_reports_learner_counts_lag_and_sync_modes() {
-    let builder = ZkEnsemble::builder().members(5).observers(1);
+    let builder = ZkEnsemble::builder()
+        .fast_failover()
+        .members(5)
+        .observers(1);
     let mut ensemble = builder.start().await.unwrap();
     let leader = with_timeout(ensemble.wait_for_leader()).await;
     let (follower, observer) = ((leader + 1) % 5, 5);
@@ -373,7 +376,7 @@ async fn leader_reports_learner_counts_lag_and_sync_modes() {
 
 #[tokio::test]
 async fn leader_reports_pending_syncs_and_revalidations() {
-    let ensemble = ZkEnsemble::start(3).await.unwrap();
+    let ensemble = ZkEnsemble::builder().fast_failover().start().await.unwrap();
     let leader = with_timeout(ensemble.wait_for_leader()).await;
     let followers = [(leader + 1) % 3, (leader + 2) % 3];
     let monitor = Monitor::new(ensemble.member(leader).unwrap());
@@ -404,7 +407,7 @@ async fn leader_reports_pending_syncs_and_revalidations() {
 
 #[tokio::test]
 async fn looking_count_increases_after_leader_loss() {
-    let mut ensemble = ZkEnsemble::start(3).await.unwrap();
+    let mut ensemble = ZkEnsemble::builder().fast_failover().start().await.unwrap();
     let old_leader = with_timeout(ensemble.wait_for_leader()).await;
     let others = [(old_leader + 1) % 3, (old_leader + 2) % 3];
     let monitors = others.map(|member| Monitor::new(ensemble.member(member).unwrap()));
@@ -430,7 +433,7 @@ async fn looking_count_increases_after_leader_loss() {
 
 #[tokio::test]
 async fn writes_are_counted_and_timed_by_role() {
-    let ensemble = ZkEnsemble::start(3).await.unwrap();
+    let ensemble = ZkEnsemble::builder().fast_failover().start().await.unwrap();
     let leader = with_timeout(ensemble.wait_for_leader()).await;
     let [mut leader, follower] =
         [leader, (leader + 1) % 3].map(|member| Monitor::new(ensemble.member(member).unwrap()));
@@ -460,7 +463,7 @@ async fn writes_are_counted_and_timed_by_role() {
 
 #[tokio::test]
 async fn follower_reports_forwarded_writes_as_outstanding() {
-    let ensemble = ZkEnsemble::start(3).await.unwrap();
+    let ensemble = ZkEnsemble::builder().fast_failover().start().await.unwrap();
     let leader = with_timeout(ensemble.wait_for_leader()).await;
     let monitor = Monitor::new(ensemble.member((leader + 1) % 3).unwrap());
     let mut client = connect(monitor.addr);
@@ -476,7 +479,7 @@ async fn follower_reports_forwarded_writes_as_outstanding() {
 
 #[tokio::test]
 async fn follower_reports_server_id_sessions_and_quorum_loss() {
-    let mut ensemble = ZkEnsemble::start(3).await.unwrap();
+    let mut ensemble = ZkEnsemble::builder().fast_failover().start().await.unwrap();
     let follower = (with_timeout(ensemble.wait_for_leader()).await + 1) % 3;
     let addr = ensemble.member(follower).unwrap().addr().unwrap();
     let (_client, session) = RawConnection::session(addr, 10_000).unwrap();

@@ -222,8 +222,11 @@ impl LearnerHandler {
             self.last_caught_up = now;
         }
         // B7: no client depends on the connection yet, and the epoch may be waiting for it.
-        if self.has_extensions && !is_broadcasting && self.activity.is_silent(core, now) {
-            let timeout = timeouts.silence();
+        if self.has_extensions
+            && !is_broadcasting
+            && self.activity.is_silent(core, now)
+            && let Some(timeout) = timeouts.silence()
+        {
             return Some(DropReason::Silent { timeout });
         }
         let limit = match is_synced {

@@ -7,6 +7,7 @@ mod barriers;
 mod checker;
 mod faults;
 mod pipeline;
+mod replay;
 mod workloads;
 
 use std::ops::Range;
@@ -16,7 +17,7 @@ use fastrand::Rng;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use zk_client::{Client, ClientBuilder};
-use zk_server_lite::ZkEnsemble;
+use zk_server_lite::{ZkEnsemble, ZkEnsembleBuilder, run_seeded};
 
 use checker::{Checker, Violation};
 use workloads::{Worker, Workload};
@@ -32,53 +33,47 @@ fn seeds() -> Range<u64> {
     first..first + runs
 }
 
-/// A violation, and the trace that led to it.
-type Failure = (Violation, String);
+/// Returns a builder with the timing of `zk-server` for half of the seeds, and otherwise with that
+/// of Apache ZooKeeper. Any four consecutive seeds pair each with an odd and an even seed.
+fn ensemble_builder(seed: u64) -> ZkEnsembleBuilder {
+    if seed % 4 < 2 {
+        ZkEnsemble::builder().fast_failover()
+    } else {
+        ZkEnsemble::builder()
+    }
+}
 
 #[test]
 fn recipes_are_safe_under_faults_and_recover() {
-    assert_seeds_pass(|seed| run(seed, |builder| builder));
+    testkit::log::init_from_env();
+    run_seeded(seeds(), async |seed| {
+        assert_passes(async |checker| scenario(seed, |builder| builder, checker).await).await;
+    });
 }
 
-fn assert_seeds_pass(run: impl Fn(u64) -> Result<(), Failure>) {
-    let failed = seeds().filter(|seed| {
-        let result = run(*seed);
-        if let Err((violation, trace)) = &result {
-            println!("{trace}\n{violation:?}; replay with ZK_TEST_SEED={seed} ZK_TEST_RUNS=1");
-        }
-        result.is_err()
-    });
-    assert_eq!(failed.collect::<Vec<_>>(), [0; 0], "these seeds failed");
+/// Runs `scenario`, and panics at the first violation.
+async fn assert_passes(scenario: impl AsyncFnOnce(&Checker)) {
+    let checker = Checker::new();
+    if let Err((violation, trace)) = checker.run(scenario(&checker)).await {
+        panic!("{trace}\n{violation:?}");
+    }
 }
 
 /// Shows that the faults and the checker can find what the quorum heartbeat prevents.
 #[test]
 fn work_overlaps_without_quorum_heartbeat() {
+    testkit::log::init_from_env();
     let overlaps = |seed| {
-        let result = run(seed, ClientBuilder::without_quorum_heartbeat);
+        let mut result = Ok(());
+        run_seeded([seed], async |seed| {
+            let checker = Checker::new();
+            let scenario = scenario(seed, ClientBuilder::without_quorum_heartbeat, &checker);
+            result = checker.run(scenario).await;
+        });
         matches!(result, Err((Violation::Overlap(_), _)))
     };
     // About one seed in six finds an overlap, and seed 36 does so quickly.
     assert!((36..136).any(overlaps));
-}
-
-fn run(seed: u64, configure: fn(ClientBuilder) -> ClientBuilder) -> Result<(), Failure> {
-    run_scenario(seed, async |checker| {
-        scenario(seed, configure, checker).await
-    })
-}
-
-/// Runs `scenario` on paused time, up to the first violation.
-fn run_scenario(seed: u64, scenario: impl AsyncFnOnce(&Checker)) -> Result<(), Failure> {
-    testkit::log::init_from_env();
-    // The SDK takes its jitter and its order of servers from this generator.
-    fastrand::seed(seed);
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = runtime.enable_time().start_paused(true).build().unwrap();
-    runtime.block_on(async {
-        let checker = Checker::new();
-        checker.run(scenario(&checker)).await
-    })
 }
 
 async fn scenario(seed: u64, configure: fn(ClientBuilder) -> ClientBuilder, checker: &Checker) {
@@ -89,7 +84,7 @@ async fn scenario(seed: u64, configure: fn(ClientBuilder) -> ClientBuilder, chec
     println!(
         "seed {seed}: {voters} voters, {observers} observers, tick {tick:?}, session {session:?}"
     );
-    let builder = ZkEnsemble::builder().members(voters).observers(observers);
+    let builder = ensemble_builder(seed).members(voters).observers(observers);
     // Frequent snapshots make restarts load them, and lagging members receive them.
     let builder = builder.configure(|config| config.snap_count = 300);
     let mut ensemble = builder.tick_time(tick).start().await.unwrap();
@@ -99,9 +94,7 @@ async fn scenario(seed: u64, configure: fn(ClientBuilder) -> ClientBuilder, chec
     let workloads = Workload::for_seed(seed);
     for (index, network) in networks.iter().enumerate() {
         let builder = configure(Client::builder(ensemble.connect_string()).unwrap());
-        let builder = builder
-            .connector(network.connector())
-            .session_timeout(session);
+        let builder = replay::with_traced_traffic(builder, network).session_timeout(session);
         let client = builder.clone().connect().await.unwrap();
         // The barriers write all the time. In the locks' session, that would reveal a partition
         // even without the quorum heartbeat, and hide a bug in it.

@@ -10,10 +10,10 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use zk_client::Client;
 use zk_recipes::DistributedQueue;
-use zk_server_lite::{Network, ZkEnsemble};
+use zk_server_lite::{Network, ZkEnsemble, run_seeded};
 
 use super::checker::{Checker, Violation};
-use super::{assert_seeds_pass, faults, run_scenario};
+use super::{assert_passes, ensemble_builder, faults, replay, seeds};
 
 const ROOT: &str = "/pipeline";
 const TICK: Duration = Duration::from_millis(500);
@@ -41,12 +41,15 @@ enum Role {
 
 #[test]
 fn pipeline_example_stays_correct_under_faults() {
-    assert_seeds_pass(|seed| run_scenario(seed, async |checker| scenario(seed, checker).await));
+    testkit::log::init_from_env();
+    run_seeded(seeds(), async |seed| {
+        assert_passes(async |checker| scenario(seed, checker).await).await;
+    });
 }
 
-async fn scenario(seed: u64, checker: &Checker) {
+pub(super) async fn scenario(seed: u64, checker: &Checker) {
     let mut rng = Rng::with_seed(seed);
-    let builder = ZkEnsemble::builder().tick_time(TICK);
+    let builder = ensemble_builder(seed).tick_time(TICK);
     let mut ensemble = builder.start().await.unwrap();
     let client = connect(&ensemble, &ensemble.network());
     let pipeline = Pipeline::new(&client, ROOT).unwrap();
@@ -111,9 +114,7 @@ async fn scenario(seed: u64, checker: &Checker) {
 
 fn connect(ensemble: &ZkEnsemble, network: &Network<ZkEnsemble>) -> Client {
     let builder = Client::builder(ensemble.connect_string()).unwrap();
-    let builder = builder
-        .session_timeout(SESSION)
-        .connector(network.connector());
+    let builder = replay::with_traced_traffic(builder, network).session_timeout(SESSION);
     builder.start().unwrap()
 }
 

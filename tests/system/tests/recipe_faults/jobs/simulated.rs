@@ -3,15 +3,17 @@
 use std::future::pending;
 
 use futures_util::FutureExt as _;
-use tests::recipe_support::jobs::{HOUR, History, MINUTE, PATH, SECOND, Service, crash, minutes};
+use tests::recipe_support::jobs::{
+    HOUR, History, MINUTE, PATH, SECOND, Service, crash, minutes, skewed_time,
+};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use zk_client::retry::{RetryForever, RetryNTimes};
 use zk_client::{ErrorCode, OpCode};
 use zk_recipes::jobs::Guarantee::{AtLeastOnce, AtMostOnce};
 use zk_recipes::jobs::MissedPeriods::{RunAll, RunLatest, SkipAfter};
-use zk_recipes::jobs::{Clock, Run, RunOutcome, Schedule, ScheduledJob};
-use zk_server_lite::ZkServer;
+use zk_recipes::jobs::{Run, RunOutcome, Schedule, ScheduledJob, Timestamp};
+use zk_server_lite::{ZkServer, run_seeded_at};
 
 const YEAR_SECONDS: i64 = 365 * 24 * 3600;
 
@@ -283,13 +285,13 @@ async fn new_schedule_applies_from_the_deploy_on() {
 async fn runs_start_on_time_despite_skewed_and_stepped_clocks() {
     for skew in [-30, 30] {
         let service = Service::new().await;
-        let clocks = watch::Sender::new(service.skewed(skew));
-        let clock = clocks.subscribe();
-        let builder = service.minutely(AtMostOnce);
-        let builder = builder.clock(Clock::from_fn(move || clock.borrow().now()));
+        let (skew_tx, skew_rx) = watch::channel(skew);
+        let clock = move || skewed_time(*skew_rx.borrow());
+        let (client, _proxy) = service.connect_with_clock(clock).await;
+        let builder = service.job(&client, MINUTE, AtMostOnce);
         let _job = service.history.start_sleeper(builder, SECOND);
         service.until("22:15:10").await;
-        clocks.send_replace(service.skewed(skew - 200));
+        skew_tx.send_replace(skew - 200);
         service.until("22:17:10").await;
         let expected = ["22:14", "22:15", "22:16", "22:17"];
         assert_eq!(service.history.times(), expected);
@@ -303,9 +305,10 @@ async fn runs_start_on_time_despite_skewed_and_stepped_clocks() {
 async fn replica_with_a_wrong_clock_reports_it_and_does_not_affect_the_job() {
     for skew in [YEAR_SECONDS, -YEAR_SECONDS] {
         let service = Service::new().await;
-        let mut errors = service.client.background_errors();
+        let (client, _proxy) = service.connect_with_clock(move || skewed_time(skew)).await;
+        let mut errors = client.background_errors();
         let builder = service.minutely(AtLeastOnce);
-        let wrong = builder.clone().clock(service.skewed(skew));
+        let wrong = service.job(&client, MINUTE, AtLeastOnce);
         let _wrong = service.history.start_sleeper(wrong, SECOND);
         let error = errors.next().await.unwrap().to_string();
         assert!(error.contains("its clock is 315"), "{error}");
@@ -319,10 +322,14 @@ async fn replica_with_a_wrong_clock_reports_it_and_does_not_affect_the_job() {
 async fn status_from_the_future_is_reported_until_the_backlog_is_skipped() {
     let service = Service::new().await;
     let builder = service.minutely(AtMostOnce);
-    let future = Clock::simulated(service.skewed(YEAR_SECONDS).now());
-    let wrong = History::default().start_sleeper(builder.clone().clock(future), SECOND);
+    let first = History::default().start_sleeper(builder.clone(), SECOND);
     sleep(SECOND).await;
-    wrong.shutdown().await.unwrap();
+    first.shutdown().await.unwrap();
+    // Date the status as a server whose clock is a year ahead would.
+    let state = format!("{PATH}/state");
+    let status = service.client.get_data(&state).await.unwrap().data;
+    let status = String::from_utf8_lossy(&status).replace("2023-", "2024-");
+    service.client.set_data(&state, status).await.unwrap();
 
     let mut errors = service.client.background_errors();
     let _job = service.history.start_sleeper(builder, SECOND);
@@ -332,22 +339,24 @@ async fn status_from_the_future_is_reported_until_the_backlog_is_skipped() {
     service.history.wait(1).await;
 }
 
-/// This uses `ZkServer`, whose own wall clock is not simulated, as an application's test would.
-#[tokio::test(start_paused = true)]
-async fn nightly_job_runs_once_when_daylight_saving_time_starts_and_ends() {
+/// This uses `ZkServer` and a start date, as an application's test would.
+#[test]
+fn nightly_job_runs_once_when_daylight_saving_time_starts_and_ends() {
     for (start, expected) in [
         ("2027-03-28T00:20:00Z", "01:00"),
         ("2027-10-31T00:20:00Z", "00:30"),
     ] {
-        let server = ZkServer::start().await.unwrap();
-        let client = zk_client::Client::builder(server.connect_string()).unwrap();
-        let client = client.connector(server.connector()).connect().await;
-        let (client, history) = (client.unwrap(), History::default());
-        let schedule = Schedule::cron("30 2 * * *", "Europe/Berlin").unwrap();
-        let builder = ScheduledJob::builder(&client, PATH, schedule, AtLeastOnce);
-        let builder = builder.clock(Clock::simulated(start.parse().unwrap()));
-        let _jobs = [(); 2].map(|()| history.start_sleeper(builder.clone(), SECOND));
-        sleep(MINUTE * 80).await;
-        assert_eq!(history.times(), [expected]);
+        let start: Timestamp = start.parse().unwrap();
+        run_seeded_at(start.try_into().unwrap(), [testkit::seed()], async |_| {
+            let server = ZkServer::start().await.unwrap();
+            let client = zk_client::Client::builder(server.connect_string()).unwrap();
+            let client = client.connector(server.connector()).connect().await;
+            let (client, history) = (client.unwrap(), History::default());
+            let schedule = Schedule::cron("30 2 * * *", "Europe/Berlin").unwrap();
+            let builder = ScheduledJob::builder(&client, PATH, schedule, AtLeastOnce);
+            let _jobs = [(); 2].map(|()| history.start_sleeper(builder.clone(), SECOND));
+            sleep(MINUTE * 80).await;
+            assert_eq!(history.times(), [expected]);
+        });
     }
 }

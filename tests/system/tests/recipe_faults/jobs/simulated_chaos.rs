@@ -5,10 +5,12 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tests::recipe_support::jobs::{Call, History, MINUTE, PATH, SECOND, Service, crash, every};
+use tests::recipe_support::jobs::{
+    Call, History, MINUTE, PATH, SECOND, Service, crash, every, now, skewed_time,
+};
 use tokio::time::{Instant, sleep};
 use zk_client::Client;
-use zk_recipes::jobs::{Clock, Guarantee, ScheduledJob, Timestamp};
+use zk_recipes::jobs::{Guarantee, ScheduledJob};
 use zk_server_lite::ZkEnsemble;
 
 use crate::locks::simulated_chaos::{network_faults, random_millis, run_time};
@@ -23,10 +25,10 @@ async fn restart_replica_repeatedly(
     let mut clients = Vec::new();
     let (mut rng, started) = (fastrand::Rng::with_seed(seed), Instant::now());
     while started.elapsed() < run_time() {
-        let (client, proxy) = service.connect().await;
+        let skew = rng.i64(-30..=30);
+        let (client, proxy) = service.connect_with_clock(move || skewed_time(skew)).await;
         let faults = tokio::spawn(network_faults(proxy.clone(), rng.fork()));
         let builder = service.job(&client, PERIOD, guarantee).grace_period(SECOND);
-        let builder = builder.clock(service.skewed(rng.i64(-30..=30)));
         let job = service.history.start(builder, async move |run| {
             let mut rng = fastrand::Rng::with_seed(seed ^ run.fencing_token().get());
             sleep(random_millis(&mut rng, 5_000)).await;
@@ -59,7 +61,7 @@ async fn chaos(guarantee: Guarantee) -> Vec<Call> {
     let _job = service.history.start_sleeper(builder, Duration::ZERO);
     sleep(MINUTE * 6).await;
     let calls = service.history.calls();
-    assert!(calls.last().unwrap().scheduled + PERIOD * 2 > service.clock.now());
+    assert!(calls.last().unwrap().scheduled + PERIOD * 2 > now());
     assert!(calls.iter().all(|call| call.started >= call.scheduled));
     let failed = calls.iter().filter(|call| !call.succeeded).count();
     println!("{} calls, {failed} failed or interrupted", calls.len());
@@ -117,14 +119,14 @@ fn assert_none_skipped(calls: &[Call], period: Duration) {
 async fn job_continues_when_the_ensembles_leader_fails() {
     let mut ensemble = ZkEnsemble::start(3).await.unwrap();
     let (history, period, mut jobs) = (History::default(), SECOND / 10, Vec::new());
-    let clock = Clock::simulated(Timestamp::now());
     for _ in 0..2 {
         let client = Client::builder(ensemble.connect_string())
             .unwrap()
-            .connector(ensemble.connector());
+            .connector(ensemble.connector())
+            .wall_clock(ensemble.wall_clock());
         let client = client.connect().await.unwrap();
         let builder = ScheduledJob::builder(&client, PATH, every(period), Guarantee::AtLeastOnce);
-        jobs.push(history.start_sleeper(builder.clock(clock.clone()), period / 2));
+        jobs.push(history.start_sleeper(builder, period / 2));
     }
     history.wait(2).await;
     let leader = ensemble.wait_for_leader().await;

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use zk_client::OpCode;
 use zk_client::retry::{RetryForever, RetryNTimes};
 use zk_recipes::jobs::Guarantee::{AtLeastOnce, AtMostOnce};
-use zk_recipes::jobs::{Backlog, Clock, JobControl, MissedPeriods, RunOutcome, SkipReason};
+use zk_recipes::jobs::{Backlog, JobControl, MissedPeriods, RunOutcome, SkipReason};
 
 #[tokio::test(start_paused = true)]
 async fn pause_survives_a_restart_and_its_periods_run_unless_they_are_skipped() {
@@ -86,18 +86,6 @@ async fn trigger_runs_once_despite_a_lost_reply_and_keeps_the_schedule() {
             assert_eq!(service.history.times(), ["22:13", "22:14"]);
         }
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn trigger_follows_a_simulated_clock() {
-    let service = Service::new().await;
-    let clock = Clock::simulated("2030-01-01T09:30:00Z".parse().unwrap());
-    let builder = service.job(&service.client, HOUR, AtMostOnce).clock(clock);
-    let _job = service.history.start_sleeper(builder, SECOND);
-    sleep(SECOND).await;
-    service.control().trigger().await.unwrap();
-    service.history.wait(1).await;
-    assert_eq!(service.history.times(), ["09:30"]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -4,7 +4,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use tests::recipe_support::jobs::{
-    HOUR, MINUTE, PATH, SECOND, Service, assert_consecutive, crash, every,
+    HOUR, MINUTE, PATH, SECOND, Service, assert_consecutive, crash, every, now,
 };
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -46,7 +46,7 @@ async fn withdrawn_canary_leaves_no_backlog() {
         }
         drop(canary);
         sleep(MINUTE * 20).await;
-        let deployed = service.clock.now();
+        let deployed = now();
         let _next = service.start(next_period, AtLeastOnce);
         assert!(service.history.wait(6).await[5].scheduled > deployed);
     }
@@ -100,7 +100,7 @@ async fn jobs_spread_over_the_replicas() {
         for job in 0..30 {
             let (path, runs) = (format!("/job-{job}"), runs.clone());
             let builder = ScheduledJob::builder(&client, path, every(MINUTE), AtMostOnce);
-            jobs.push(builder.clock(service.skewed(0)).start(async move |_| {
+            jobs.push(builder.start(async move |_| {
                 runs.send_modify(|runs| runs[replica] += 1);
                 Ok::<_, String>(())
             }));
