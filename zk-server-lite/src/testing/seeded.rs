@@ -57,7 +57,8 @@ const DEFAULT_START: Duration = Duration::from_secs(1_893_456_000);
 ///   [`wall_clock`](crate::ZkServer::wall_clock), and does not depend on the order of a `HashMap`.
 ///
 /// Two values still differ, and do not affect the run: SASL nonces, and the process id that a member
-/// of a partitioned group publishes.
+/// of a partitioned group publishes. So can the order in which tokio drops the remaining tasks after
+/// `test` has returned.
 ///
 /// # Panics
 ///

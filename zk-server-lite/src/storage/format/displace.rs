@@ -241,6 +241,6 @@ fn parent(dir: &Path) -> &Path {
 }
 
 fn unix_time() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    now.unwrap_or_default().as_secs()
+    let now = zk_seed::wall_clock().map_or_else(SystemTime::now, |clock| clock.now());
+    now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }

@@ -13,6 +13,7 @@ use std::time::SystemTime;
 use std::{env, fmt, thread};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tracing::subscriber::DefaultGuard;
 use tracing_subscriber::fmt::format::Writer;
 use zk_client::__private::default_wall_clock;
 use zk_client::ClientBuilder;
@@ -126,23 +127,28 @@ fn write_transcripts(dir: &Path) {
     let first = number % runs.len();
     runs.rotate_left(first);
     for run in runs {
-        let file = File::create(transcript_path(dir, run)).unwrap();
-        let subscriber = tracing_subscriber::fmt()
-            .with_max_level(tracing::Level::TRACE)
-            .with_ansi(false)
-            .with_timer(write_virtual_time as fn(&mut Writer<'_>) -> fmt::Result)
-            .with_writer(Mutex::new(io::BufWriter::new(file)));
-        let _default = tracing::subscriber::set_default(subscriber.finish());
-        match run {
-            Run::Recipes(seed) => run_seeded([seed], async |seed| {
-                assert_passes(async |checker| scenario(seed, |builder| builder, checker).await)
-                    .await;
-            }),
-            Run::Pipeline(seed) => run_seeded([seed], async |seed| {
-                assert_passes(async |checker| pipeline::scenario(seed, checker).await).await;
-            }),
-        }
+        let (Run::Recipes(seed) | Run::Pipeline(seed)) = run;
+        run_seeded([seed], async |seed| {
+            // The transcript ends with the test, because tokio drops the remaining tasks in an order
+            // that depends on the process's earlier tasks.
+            let _subscriber = log_to(&transcript_path(dir, run));
+            assert_passes(async |checker| match run {
+                Run::Recipes(_) => scenario(seed, |builder| builder, checker).await,
+                Run::Pipeline(_) => pipeline::scenario(seed, checker).await,
+            })
+            .await;
+        });
     }
+}
+
+fn log_to(path: &Path) -> DefaultGuard {
+    let file = io::BufWriter::new(File::create(path).unwrap());
+    let subscriber = tracing_subscriber::fmt()
+        .with_max_level(tracing::Level::TRACE)
+        .with_ansi(false)
+        .with_timer(write_virtual_time as fn(&mut Writer<'_>) -> fmt::Result)
+        .with_writer(Mutex::new(file));
+    tracing::subscriber::set_default(subscriber.finish())
 }
 
 fn write_virtual_time(writer: &mut Writer<'_>) -> fmt::Result {
