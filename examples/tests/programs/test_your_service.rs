@@ -245,7 +245,7 @@ async fn run_fault_schedule(seed: u64) -> Result<(), Box<dyn std::error::Error>>
             1 => network.disconnect_from(&[member]),
             _ => network.disconnect(),
         }
-        sleep(Duration::from_secs(rng.u64(1..20))).await;
+        sleep(Duration::from_secs(rng.u64(1..30))).await;
         ensemble.resume(member);
         network.reconnect();
     }
@@ -264,7 +264,7 @@ async fn print_reports(client: Client, printer: Arc<Mutex<()>>) -> Result<(), zk
         let guard = mutex.acquire().await?;
         let print = async {
             let _in_use = printer.try_lock().expect("two workers are printing");
-            sleep(Duration::from_secs(15)).await;
+            sleep(Duration::from_secs(60)).await;
         };
         if let Err(error) = guard.run(print).await {
             println!("the report was canceled: {error}");
