@@ -24,7 +24,7 @@ use crate::retry::RetryMode;
 pub use crate::retry::tracker::RetryTracker;
 use crate::sync::Mutex;
 use crate::view::View;
-pub use crate::wall_clock::{default_wall_clock, wall_time};
+pub use crate::wall_clock::default_wall_clock;
 use crate::{BackgroundError, Client, Error, EventKind, Host, Outcome, WatchedEvent};
 
 /// State that recipes share through a client: at most one value of each type.

@@ -34,9 +34,15 @@ impl ClientBuilder {
     }
 }
 
-/// Returns the time on the [wall clock](ClientBuilder::wall_clock) of `client`.
-pub fn wall_time(client: &Client) -> SystemTime {
-    client.shared().wall_clock.now()
+impl Client {
+    /// Returns the time on this client's wall clock, which its queues and jobs use.
+    ///
+    /// This is [`SystemTime::now`], unless a test has [replaced](ClientBuilder::wall_clock) the
+    /// clock. Compute due times from it, so that your code also works on paused time. It does not
+    /// contact a server.
+    pub fn wall_time(&self) -> SystemTime {
+        self.shared().wall_clock.now()
+    }
 }
 
 /// Returns the wall clock to use unless another one is configured.

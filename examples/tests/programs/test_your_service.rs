@@ -7,6 +7,7 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use zk_recipes::error::ErrorKind;
+use zk_recipes::queues::DistributedDelayQueue;
 use zk_recipes::zk_client::{Client, Outcome};
 use zk_recipes::{InterProcessMutex, LeaderLatch};
 use zk_server_lite::{AfterDrop, Operation, ZkEnsemble, ZkServer, run_seeded};
@@ -216,12 +217,48 @@ async fn minority_leader_stops_before_successor() -> Result<(), Box<dyn std::err
     Ok(())
 }
 
+#[tokio::test(start_paused = true)]
+async fn delayed_item_arrives_after_its_delay() -> Result<(), Box<dyn std::error::Error>> {
+    let server = ZkServer::start().await?;
+    let client = Client::builder(server.connect_string())?
+        .connector(server.connector())
+        .wall_clock(server.wall_clock())
+        .connect()
+        .await?;
+    let queue = DistributedDelayQueue::new(&client, "/reminders")?;
+    let due = client.wall_time() + Duration::from_secs(60);
+
+    queue.put_at("call back", due).await?;
+
+    let mut consumer = queue.consume();
+    let delivery = consumer.next().await.ok_or("the client is closed")??;
+    assert!(client.wall_time() + Duration::from_millis(1) >= due); // Due times are in ms.
+    delivery.ack().await?;
+    Ok(())
+}
+
+fn log_in_virtual_time() -> tracing::subscriber::DefaultGuard {
+    use tracing_subscriber::fmt::{format::Writer, time::FormatTime};
+
+    struct Elapsed(Instant);
+
+    impl FormatTime for Elapsed {
+        fn format_time(&self, writer: &mut Writer<'_>) -> std::fmt::Result {
+            write!(writer, "{:8.3}", self.0.elapsed().as_secs_f64())
+        }
+    }
+
+    let subscriber = tracing_subscriber::fmt().with_timer(Elapsed(Instant::now()));
+    tracing::subscriber::set_default(subscriber.with_test_writer().finish())
+}
+
 #[test]
 fn workers_never_overlap() {
     run_seeded(0..10, run_fault_schedule);
 }
 
 async fn run_fault_schedule(seed: u64) -> Result<(), Box<dyn std::error::Error>> {
+    let _log = log_in_virtual_time();
     let tick = Duration::from_secs(2);
     let ensemble = ZkEnsemble::builder().tick_time(tick).start().await?;
     let networks = [ensemble.network(), ensemble.network()];
@@ -345,7 +382,7 @@ fn guide_excerpts_match_this_file() {
         .skip(1)
         .filter_map(|block| block.split("```").next())
         .collect();
-    assert_eq!(shown.len(), 11, "the imports and ten tests");
+    assert_eq!(shown.len(), 13, "the imports, eleven tests and a helper");
     for block in shown {
         assert!(source.contains(block), "{block}");
     }

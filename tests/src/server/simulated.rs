@@ -5,6 +5,7 @@
 //! paused. Long waits then complete instantly, and a slow machine cannot cause a timeout.
 //! Transactions commit immediately.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, SystemTime};
@@ -25,6 +26,31 @@ use zk_server_lite::state::Time;
 
 /// The simulated wall-clock time at server startup, in milliseconds since the Unix epoch.
 const START_WALL_MS: i64 = 1_700_000_000_000;
+
+thread_local! {
+    static SEEDED: Cell<Option<zk_seed::Guard>> = const { Cell::new(None) };
+}
+
+/// Gives the clients that this thread creates from now on reproducible node names, and the wall
+/// clock of the server that was started at `started`.
+fn seed_thread(started: Instant) {
+    // A second server in the same test must not restart the sequence of names.
+    let first_seed = testkit::seed();
+    let seed = zk_seed::random().map_or(first_seed, |number| number as u64);
+    drop(SEEDED.take());
+    let start = SystemTime::UNIX_EPOCH + Duration::from_millis(START_WALL_MS.unsigned_abs());
+    let wall_clock = WallClock::new(move || start + started.elapsed());
+    SEEDED.set(Some(zk_seed::enter(seed, wall_clock)));
+}
+
+/// Undoes [`seed_thread`], because the thread may go on to run another test.
+struct UnseedOnDrop;
+
+impl Drop for UnseedOnDrop {
+    fn drop(&mut self) {
+        drop(SEEDED.take());
+    }
+}
 
 /// A simulated standalone server, which runs until its tokio runtime shuts down.
 #[derive(Debug)]
@@ -51,11 +77,7 @@ struct State {
 impl Simulation {
     pub(super) fn start(config: EngineConfig) -> Self {
         let started = Instant::now();
-        let seed = testkit::seed();
-        // Give clients reproducible node names, and this server's wall clock.
-        let start = SystemTime::UNIX_EPOCH + Duration::from_millis(START_WALL_MS.unsigned_abs());
-        let wall_clock = WallClock::new(move || start + started.elapsed());
-        let seeded = (!zk_seed::is_active()).then(|| zk_seed::enter(seed, wall_clock));
+        seed_thread(started);
         let database = Database::empty(config.extended_types);
         let server = Arc::new(Server {
             started,
@@ -67,9 +89,10 @@ impl Simulation {
             }),
             deadline_changed: Notify::new(),
         });
+        let unseed = UnseedOnDrop;
         let ticker = Arc::clone(&server).run_ticker();
         tokio::spawn(async move {
-            let _until_shutdown = seeded;
+            let _until_shutdown = unseed;
             ticker.await;
         });
         Self(server)

@@ -115,7 +115,8 @@ fn failure_prints_its_seed_and_the_variable_replays_it() {
             "{output}"
         );
         assert!(!output.contains("running seed 4"), "{output}");
-        let command = format!("ZK_REPLAY_SEED=3 cargo test {FAILING_TEST}\n");
+        let command =
+            format!("ZK_REPLAY_SEED=3 cargo test -- --exact --include-ignored {FAILING_TEST}\n");
         assert!(output.contains(&command), "{output}");
         assert!(output.contains("--cfg tokio_unstable"), "{output}");
     }

@@ -7,7 +7,6 @@ use std::fmt;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use zk_client::__private::wall_time;
 use zk_client::Client;
 use zk_proto::{SessionId, Stat, ZPathBuf};
 
@@ -103,7 +102,8 @@ impl Participant {
             data_length: usize::try_from(stat.data_length).unwrap_or(0),
             session: stat.ephemeral_owner,
             // If the server's clock is ahead of the local clock, report an age of zero.
-            age: wall_time(client)
+            age: client
+                .wall_time()
                 .duration_since(created)
                 .unwrap_or_default(),
             position,

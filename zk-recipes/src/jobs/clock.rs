@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use zk_client::__private::wall_time;
 use zk_client::Client;
 
 /// Returns the time on the client's wall clock. One that is out of range is reported as skew.
 pub(super) fn local_time(client: &Client) -> Timestamp {
-    Timestamp::try_from(wall_time(client)).unwrap_or(Timestamp::MAX)
+    Timestamp::try_from(client.wall_time()).unwrap_or(Timestamp::MAX)
 }
 
 pub(super) fn add(time: Timestamp, duration: Duration) -> Timestamp {

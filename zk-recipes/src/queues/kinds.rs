@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use zk_client::__private::wall_time;
 use zk_client::{Client, IntoPath, ZPath};
 
 use super::builder::{FromShared, HasSource, Queue, QueueBuilder, RawQueue};
@@ -446,7 +445,7 @@ impl<T: Send + 'static> DistributedDelayQueue<T> {
         items: impl IntoIterator<Item = impl IntoItem<T>>,
         delay: Duration,
     ) -> Put<'_> {
-        let now = wall_time(&self.shared.store.client);
+        let now = self.shared.store.client.wall_time();
         // If the delay overflows `SystemTime`, use a due time in the far future.
         let due = now.checked_add(delay);
         let latest = SystemTime::UNIX_EPOCH + Duration::from_millis(u64::from(u32::MAX) << 16);
@@ -454,6 +453,9 @@ impl<T: Send + 'static> DistributedDelayQueue<T> {
     }
 
     /// Adds an item that becomes available at `due`.
+    ///
+    /// Consumers compare it with [`Client::wall_time`], which a test can set. Use that instead of
+    /// [`SystemTime::now`] to compute a due time.
     pub fn put_at(&self, item: impl IntoItem<T>, due: SystemTime) -> Put<'_> {
         self.put_with_prefix(&names::delay_prefix(due), [item])
     }

@@ -2,7 +2,6 @@
 
 use std::time::{Duration, SystemTime};
 
-use zk_client::__private::wall_time;
 use zk_client::Client;
 use zk_client::retry::{BoundedExponentialBackoff, RetryPolicy as _};
 
@@ -90,7 +89,7 @@ impl RedeliveryPolicy {
 
 /// Returns the time on the client's wall clock, in milliseconds since the Unix epoch.
 pub(super) fn wall_ms(client: &Client) -> i64 {
-    let since_epoch = wall_time(client).duration_since(SystemTime::UNIX_EPOCH);
+    let since_epoch = client.wall_time().duration_since(SystemTime::UNIX_EPOCH);
     to_millis(since_epoch.unwrap_or_default())
 }
 

@@ -22,6 +22,10 @@ const DEFAULT_START: Duration = Duration::from_secs(1_893_456_000);
 /// seed and the command that replays it. If the environment variable `ZK_REPLAY_SEED` is set, only
 /// that seed runs.
 ///
+/// As with `#[tokio::test]`, a panic in a spawned task does not fail the test by itself. Selectors,
+/// scheduled jobs and partitioners also catch the panics of your work, and report them to
+/// `Client::background_errors`.
+///
 /// ```
 /// use std::time::Duration;
 /// use zk_server_lite::{StartError, ZkEnsemble, run_seeded};
@@ -192,7 +196,7 @@ fn failure_message(seed: u64) -> String {
     let thread = thread::current();
     let command = match thread.name() {
         None | Some("main") => "cargo test".to_owned(),
-        Some(test) => format!("cargo test {test}"),
+        Some(test) => format!("cargo test -- --exact --include-ignored {test}"),
     };
     let flags = "RUSTFLAGS=\"--cfg tokio_unstable\"";
     if cfg!(tokio_unstable) {

@@ -16,7 +16,6 @@ use tests::recipe_support::{
 };
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use zk_client::__private::wall_time;
 use zk_recipes::DistributedQueue;
 use zk_recipes::error::QueueError::{InvalidItem, TooManyItems};
 use zk_recipes::queues::{
@@ -59,13 +58,13 @@ async fn each_queue_type_delivers_in_expected_order() {
 
     let delay_queue = DistributedDelayQueue::new(&client, path("delay")).unwrap();
     ok(delay_queue.put("second", Duration::ZERO)).await;
-    let due = wall_time(&client) + Duration::from_millis(400);
+    let due = client.wall_time() + Duration::from_millis(400);
     ok(delay_queue.put_at("third", due)).await;
     let past = SystemTime::UNIX_EPOCH + Duration::from_secs(1);
     ok(delay_queue.put_at("first", past)).await;
     let items = drain(&mut delay_queue.consume(), 3).await;
     assert_eq!(items, ["first", "second", "third"]);
-    assert!(wall_time(&client) >= due, "an item was delivered early");
+    assert!(client.wall_time() >= due, "an item was delivered early");
 
     let id_queue = DistributedIdQueue::new(&client, path("id")).unwrap();
     for (item, id) in [("1", "z"), ("2", "a"), ("3", "m/n|o")] {

@@ -26,10 +26,9 @@ pub(crate) async fn run(shared: Arc<Shared>) {
             () = shared.shutdown.token().cancelled() => return,
             () = tokio::time::sleep(wait) => {}
         }
+        let was_paused = shared.hooks.wait_while_paused(&shared.shutdown).await;
         let lag = shared.clock.now().since(now).saturating_sub(wait);
-        if shared.hooks.wait_while_paused(&shared.shutdown).await
-            || lag > tick / 2 + Duration::from_millis(100)
-        {
+        if was_paused || lag > tick / 2 + Duration::from_millis(100) {
             tracing::warn!(
                 late_ms = lag.as_millis() as u64,
                 "server was stalled; delaying session expiry by one tick"
