@@ -249,6 +249,10 @@ impl JobRunner {
             Some(reason) => *reason,
             None if has_failed => TermEnd::JobFailed,
             None if has_returned => TermEnd::JobCompleted,
+            // A close stops the job before the term's state shows the loss.
+            None if is_closing(&self.term.candidate.queue.client) => {
+                TermEnd::Lost(LossReason::ClientClosed)
+            }
             None => TermEnd::MayHaveExpired,
         };
         (self.term, self.panic)
@@ -280,6 +284,10 @@ impl Supervisor for JobRunner {
     fn on_stopping(&mut self) {
         self.runner.on_stopping();
     }
+}
+
+fn is_closing(client: &Client) -> bool {
+    client.defer_close().is_none()
 }
 
 /// Returns whether the job itself failed, as opposed to being stopped.
@@ -333,7 +341,9 @@ async fn deadline_within(client: &Client, term: &GuardWatcher, warning: Duration
     loop {
         match term.safe_for().saturating_sub(warning) {
             // The term is lost, and `run` reports the reason.
-            Duration::ZERO if term.state().is_final() => std::future::pending().await,
+            Duration::ZERO if term.state().is_final() || is_closing(client) => {
+                std::future::pending().await
+            }
             Duration::ZERO => return,
             remaining => drop(timeout(remaining, jumps.changed()).await),
         }

@@ -439,8 +439,11 @@ impl SharderTask {
                     let _ = tokio::time::timeout(self.options.interval, changed).await;
                 }
                 Err(error) => {
-                    let context = "failed to refresh the list of queue shards";
-                    self.client.report_background_error(context, error.clone());
+                    // Closing the client is an ordinary way to stop a sharder.
+                    if !error.is_closed() {
+                        let context = "failed to refresh the list of queue shards";
+                        self.client.report_background_error(context, error.clone());
+                    }
                     self.shards_tx.send_modify(|it| it.error = Some(error));
                     if !pause(&self.client, backoff.next_delay()).await {
                         return;

@@ -2,7 +2,10 @@
 
 use testkit::log::{Level, LogCapture};
 use tokio::runtime::{Builder, Runtime};
+use tokio::sync::mpsc::{self, error::SendError};
 use zk_client::{Client, ClientBuilder};
+use zk_recipes::partitions::Partitioner;
+use zk_recipes::queues::QueueSharder;
 use zk_recipes::{DistributedQueue, InterProcessMutex, LeaderLatch};
 use zk_server_lite::{ZkEnsemble, ZkServer, run_seeded};
 
@@ -40,6 +43,42 @@ fn healthy_test_on_paused_time_logs_no_warning() {
         let builder = Client::builder(ensemble.connect_string()).unwrap();
         use_recipes(builder.clone().connector(ensemble.connector())).await;
         use_recipes(builder.connector(ensemble.network().connector())).await;
+    });
+    assert_eq!(log.text(), "");
+}
+
+/// Closes two replicas in turn. The second gains the first one's roles just as it is closed too.
+async fn close_replicas(builder: ClientBuilder) {
+    let (started_tx, mut started_rx) = mpsc::unbounded_channel();
+    let mut replicas = Vec::new();
+    for id in ["first", "second"] {
+        let client = builder.clone().connect().await.unwrap();
+        let sharder = QueueSharder::<DistributedQueue>::builder(&client, "/shards")
+            .start()
+            .unwrap();
+        sharder.queue().await.unwrap();
+        let started_tx = started_tx.clone();
+        let partitioner = Partitioner::builder(&client, "/partitions", ["a", "b"]).id(id);
+        let partitioner = partitioner.start(async move |partition| {
+            started_tx.send(id)?;
+            partition.cancellation_token().cancelled().await;
+            Ok::<_, SendError<&str>>(())
+        });
+        while started_rx.recv().await != Some(id) {}
+        replicas.push((client, sharder, partitioner.unwrap()));
+    }
+    for (client, ..) in &replicas {
+        client.close().await.unwrap();
+    }
+}
+
+#[test]
+fn closing_clients_with_running_recipes_logs_no_warning() {
+    let (log, _subscriber) = LogCapture::start(Level::WARN);
+    run_seeded(0..ROUNDS * 2, async |_| {
+        let server = ZkServer::start().await.unwrap();
+        let builder = Client::builder(server.connect_string()).unwrap();
+        close_replicas(builder.connector(server.connector())).await;
     });
     assert_eq!(log.text(), "");
 }
