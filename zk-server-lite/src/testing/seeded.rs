@@ -93,13 +93,18 @@ pub fn run_seeded<T: Termination>(
 ///
 /// # Panics
 ///
-/// Same as [`run_seeded`].
+/// Panics if `start` is before 1970, or for the same reasons as [`run_seeded`].
 #[track_caller]
 pub fn run_seeded_at<T: Termination>(
     start: SystemTime,
     seeds: impl IntoIterator<Item = u64>,
     mut test: impl AsyncFnMut(u64) -> T,
 ) {
+    assert!(!zk_seed::is_active(), "seeded tests cannot be nested");
+    assert!(
+        start >= SystemTime::UNIX_EPOCH,
+        "ZooKeeper's timestamps start in 1970"
+    );
     assert!(
         Handle::try_current().is_err(),
         "a seeded test creates its own runtime; use `#[test]` instead of `#[tokio::test]`"
