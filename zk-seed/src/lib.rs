@@ -52,7 +52,8 @@ pub struct Guard(());
 
 impl Drop for Guard {
     fn drop(&mut self) {
-        CURRENT.set(None);
+        // This fails only if the thread is exiting, and has already dropped the test.
+        let _ = CURRENT.try_with(RefCell::take);
     }
 }
 

@@ -1,5 +1,7 @@
 //! Checks that a test without faults logs no warning, and that the true warnings remain.
 
+use std::time::Duration;
+
 use testkit::log::{Level, LogCapture};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc::{self, error::SendError};
@@ -90,18 +92,20 @@ fn healthy_test_on_real_time_logs_no_warning() {
         return;
     }
     let log = LogCapture::start_global(Level::WARN);
+    // With a short tick, a busy machine would make the servers warn of real stalls.
+    let tick = Duration::from_secs(60);
     let current_thread = || Builder::new_current_thread().enable_all().build().unwrap();
     let multi_thread = || Runtime::new().unwrap();
     for _ in 0..ROUNDS {
         for runtime in [current_thread, multi_thread] {
             runtime().block_on(async {
-                let server = ZkServer::start().await.unwrap();
+                let server = ZkServer::builder().tick_time(tick).start().await.unwrap();
                 let builder = Client::builder(server.connect_string()).unwrap();
                 use_recipes(builder.clone().connector(server.connector())).await;
                 use_recipes(builder).await;
             });
             runtime().block_on(async {
-                let ensemble = ZkEnsemble::start(3).await.unwrap();
+                let ensemble = ZkEnsemble::builder().tick_time(tick).start().await.unwrap();
                 use_recipes(Client::builder(ensemble.connect_string()).unwrap()).await;
             });
         }
