@@ -174,6 +174,12 @@ async fn stored_data(client: &Client) -> BTreeMap<String, Bytes> {
             data.insert(path, node.data);
         }
     }
+    // A job's replica creates these whenever it first connects.
+    let replicas = client.exists(format!("{PATH}/replicas")).await.unwrap();
+    if replicas.is_some_and(|stat| stat.num_children > 0) {
+        data.remove(&format!("{PATH}/state"));
+        data.remove(&format!("{PATH}/control"));
+    }
     data
 }
 
