@@ -43,7 +43,7 @@ fn seed_thread(started: Instant) {
     SEEDED.set(Some(zk_seed::enter(seed, wall_clock)));
 }
 
-/// Undoes [`seed_thread`], because the thread may go on to run another test.
+/// Undoes [`seed_thread`], because the thread may run another test next.
 struct UnseedOnDrop;
 
 impl Drop for UnseedOnDrop {

@@ -247,7 +247,7 @@ impl ZkEnsemble {
     ///
     /// This waits indefinitely if there is no quorum. After the leader is [killed](Self::kill),
     /// this method returns the new leader. After [`pause`](Self::pause) or
-    /// [`partition`](Self::partition), it continues to return the old leader until that one
+    /// [`partition`](Self::partition), it continues to return the old leader until that leader
     /// steps down or is replaced, which takes `syncLimit` ticks.
     ///
     /// # Cancellation
