@@ -20,6 +20,7 @@ pub mod reconfig;
 mod recorder;
 #[cfg(test)]
 mod regressions;
+pub mod role_changes;
 pub mod rollout;
 pub mod run;
 mod scenario;

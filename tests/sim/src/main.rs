@@ -12,6 +12,7 @@ use sim::bugs::Bug;
 use sim::crash_points::{CRASH_CASES, CrashCase, run_all_crash_points};
 use sim::damage::DamageCase;
 use sim::liveness::{LivenessFault, run_scenario};
+use sim::role_changes::RoleChange;
 use sim::run::{REGRESSION_SEEDS, Summary, run, run_traced};
 use testkit::sync::Mutex;
 
@@ -56,6 +57,9 @@ struct Args {
     /// Inject one class of fault into a healthy ensemble, and check that it stays available
     #[arg(long, value_name = "FAULT", conflicts_with_all = ["minutes", "bug", "crash_points"])]
     liveness: Option<LivenessFault>,
+    /// Change the members' roles in every way, and crash the leader at each step
+    #[arg(long, conflicts_with_all = ["seeds", "minutes", "bug", "crash_points", "damage", "liveness"])]
+    role_changes: bool,
 }
 
 fn bug_names() -> PossibleValuesParser {
@@ -84,6 +88,9 @@ fn main() -> ExitCode {
     let first_seed = args.seed.unwrap_or(0);
     if let Some(stride) = args.damage {
         return run_damage_matrix(stride, first_seed);
+    }
+    if args.role_changes {
+        return run_role_changes(first_seed, transcript);
     }
     if let Some(fault) = args.liveness {
         let mut seeds = (0..args.seeds.unwrap_or(1)).map(|run| first_seed.wrapping_add(run));
@@ -214,6 +221,29 @@ fn run_damage_matrix(stride: NonZeroUsize, seed: u64) -> ExitCode {
     let failures = failures.into_inner();
     println!("{} damage cases, {failures} failed", cases.len());
     ExitCode::from(u8::from(failures > 0))
+}
+
+/// Tests every step of every change of role, and prints the changes that fail.
+fn run_role_changes(seed: u64, transcript: Option<&Path>) -> ExitCode {
+    let changes = RoleChange::all();
+    let runs = AtomicU64::new(0);
+    let failed = Mutex::new(None);
+    on_all_cores(&changes, |change| match change.run_all_steps(seed) {
+        Ok(steps) => {
+            runs.fetch_add(steps.into(), Ordering::Relaxed);
+        }
+        Err(lines) => {
+            println!("FAILED: {}", lines[lines.len() - 1]);
+            *failed.lock() = Some(lines);
+        }
+    });
+    if let Some(lines) = failed.into_inner() {
+        print_transcript(&lines, transcript);
+        return ExitCode::FAILURE;
+    }
+    let runs = runs.into_inner();
+    println!("{} changes of role, {runs} runs", changes.len());
+    ExitCode::SUCCESS
 }
 
 /// Tests every crash point of each case.

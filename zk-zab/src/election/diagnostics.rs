@@ -1,5 +1,6 @@
-//! The log messages that explain why a member does not vote, or ignores a peer.
+//! The log messages that explain why a member does not vote or lead, or ignores a peer.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use zk_proto::Zxid;
@@ -8,8 +9,8 @@ use zk_proto::quorum::{ServerId, Vote};
 use super::Election;
 use crate::origin::{FOREIGN_HISTORY_REMEDY, Origin};
 
-/// The minimum interval between log messages about conflicting or lost histories.
-const HISTORY_LOG_INTERVAL: Duration = Duration::from_secs(30);
+/// The minimum interval between log messages about a condition that persists.
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 impl Election {
     /// Logs why a member that may have lost its log has started to vote (L2, L3, L5).
@@ -47,7 +48,7 @@ impl Election {
         if !is_waiting || now < self.looking.abstention_log_at {
             return;
         }
-        self.looking.abstention_log_at = now.saturating_add(HISTORY_LOG_INTERVAL);
+        self.looking.abstention_log_at = now.saturating_add(LOG_INTERVAL);
         let absent = (self.reports).absent_voters(&self.membership.committed, self.my_id);
         if !self.candidate.may_have_lost_log {
             return tracing::warn!(
@@ -85,9 +86,38 @@ impl Election {
         );
     }
 
+    /// Logs periodically that only the pending configuration keeps this member from leading (R7).
+    pub(super) fn log_wait_for_pending_config(
+        &mut self,
+        now: Duration,
+        supporters: &BTreeSet<ServerId>,
+    ) {
+        let Some(pending) = &self.membership.pending else {
+            return;
+        };
+        let is_supporter = |id| supporters.contains(&id);
+        let is_waiting = self.vote.leader == self.my_id
+            && self.membership.committed.is_quorum(is_supporter)
+            && !pending.is_quorum(is_supporter);
+        if !is_waiting || now < self.looking.pending_config_log_at {
+            return;
+        }
+        self.looking.pending_config_log_at = now.saturating_add(LOG_INTERVAL);
+        let voters: Vec<_> = pending.voters().map(|id| id.0).collect();
+        let absent = pending.voters().filter(|id| !is_supporter(*id));
+        let absent: Vec<_> = absent.map(|id| id.0).collect();
+        tracing::warn!(
+            sid = self.my_id.0,
+            "waiting for the pending configuration {:x}: a reconfiguration was interrupted, so this \
+             server also needs a quorum of the new voters {voters:?} to lead; start the servers \
+             {absent:?}, or check that they can reach its election port",
+            pending.version().0
+        );
+    }
+
     pub(super) fn log_conflict(&mut self, now: Duration, peer: ServerId, theirs: Origin) {
         if now >= self.next_conflict_log {
-            self.next_conflict_log = now.saturating_add(HISTORY_LOG_INTERVAL);
+            self.next_conflict_log = now.saturating_add(LOG_INTERVAL);
             tracing::error!(
                 sid = self.my_id.0,
                 peer_sid = peer.0,

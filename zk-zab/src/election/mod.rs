@@ -160,6 +160,8 @@ struct LookingState {
     trust_at: Option<Duration>,
     /// When to log that this member is still abstaining.
     abstention_log_at: Duration,
+    /// When to log that this member is still waiting for the voters of its pending configuration.
+    pending_config_log_at: Duration,
     /// When to rebroadcast the current vote.
     resend_at: Duration,
     resend_interval: Duration,
@@ -209,6 +211,7 @@ impl Election {
         self.looking = LookingState {
             trust_at: (!self.suspects.is_empty()).then(|| now.saturating_add(self.suspicion_time)),
             abstention_log_at: now.saturating_add(BOOTSTRAP_WAIT),
+            pending_config_log_at: now.saturating_add(BOOTSTRAP_WAIT),
             resend_interval: MIN_NOTIFICATION_INTERVAL,
             resend_at: now.saturating_add(MIN_NOTIFICATION_INTERVAL),
             ..LookingState::default()
@@ -792,6 +795,7 @@ impl Election {
             ..Notification::default()
         };
         let supporters = self.looking.votes.supporters_of(&own);
+        self.log_wait_for_pending_config(now, &supporters);
         if !self.is_quorum_for(self.vote.leader, &supporters)
             || self.could_elect_rival(&supporters)
             || !self.may_accept(self.vote)

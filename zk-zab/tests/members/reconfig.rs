@@ -366,3 +366,34 @@ fn r11_follower_replies_to_ping_once_announced_configuration_is_durable() {
     assert_eq!(outputs[0], "applies 2:1");
     assert!(outputs.contains(&"connects to 4".to_owned()), "{outputs:?}");
 }
+
+#[test]
+fn r12_promoted_observer_completes_the_epoch_but_not_the_broadcast_quorum() {
+    let mut harness = looking(zxid(1, 0), Some(config(&[1, 2, 3, 4], zxid(1, 3))));
+    harness.elect(2);
+    harness.notify(4, PeerState::Looking, 2, 0);
+    let (follower, _) = harness.connect_learner(1, 1, b"");
+
+    let observer = harness.member.next_conn_id();
+    harness.member.on_connect(harness.now, observer);
+    let info = LearnerInfo {
+        id: ServerId(4),
+        protocol: LearnerInfo::PROTOCOL,
+        config_version: Some(zxid(1, 0).0),
+        extension: Bytes::new(),
+    };
+    harness.recv_on(observer, QuorumMessage::ObserverInfo(zxid(1, 0), info));
+    for conn_id in [follower, observer] {
+        harness.ack_epoch(conn_id, zxid(1, 3), Some(1));
+    }
+    assert!(harness.ack(follower, 2, 0).is_empty());
+
+    let outputs = harness.ack(observer, 2, 0);
+    assert_eq!(outputs[0], "stores committed config 1:3");
+    assert!(!outputs.contains(&"UPTODATE".to_owned()), "{outputs:?}");
+    let version = zxid(1, 3);
+    assert_eq!(
+        harness.end_reason,
+        Some(zk_zab::EndReason::Reconfigured { version })
+    );
+}

@@ -74,6 +74,8 @@ impl Leader {
             });
         }
         learner.state = LearnerState::Identified;
+        learner.is_pending_voter =
+            core.membership.is_voter(info.id) && !core.membership.committed.is_voter(info.id);
         learner.accepted_epoch = accepted_epoch;
         learner.has_extensions = extension.is_some();
         learner.ensemble_id = theirs.id();
@@ -132,9 +134,7 @@ impl Leader {
         let learner_summary = epoch.map(|epoch| (Epoch(epoch.cast_unsigned()), last_zxid));
         // R7: a joiner cannot be a candidate, so it is exempt. P4 has rejected it if it could hold
         // a transaction that was committed without the old quorum.
-        let membership = &core.membership;
-        let is_joiner = (self.learners[&conn_id].id)
-            .is_some_and(|id| membership.is_voter(id) && !membership.committed.is_voter(id));
+        let is_joiner = self.learners[&conn_id].is_pending_voter;
         if self.stage == Stage::AwaitAckEpoch
             && !is_joiner
             && let Some((current, _)) =

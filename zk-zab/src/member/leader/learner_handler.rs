@@ -18,6 +18,8 @@ pub(super) struct LearnerHandler {
     /// Whether the learner sent FOLLOWERINFO, and therefore expects PROPOSAL and COMMIT. It need
     /// not be a voter in the leader's configuration (D6).
     pub(super) is_follower: bool,
+    /// Whether only the pending configuration made the learner a voter when it connected.
+    pub(super) is_pending_voter: bool,
     /// Whether the learner supports the `zk-zab` protocol extensions.
     pub(super) has_extensions: bool,
     /// The ensemble id that the learner has reported or has been sent.
@@ -83,6 +85,7 @@ impl LearnerHandler {
             id: None,
             state: LearnerState::New,
             is_follower: false,
+            is_pending_voter: false,
             has_extensions: false,
             ensemble_id: None,
             config_version: Zxid(0),

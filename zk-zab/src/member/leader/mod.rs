@@ -234,20 +234,25 @@ impl Leader {
 
     /// Returns whether there is a quorum consisting of the leader and the learners that match
     /// `predicate`.
-    ///
-    /// Observers never count toward a quorum (P5).
     fn has_quorum(&self, core: &Core, predicate: impl Fn(&LearnerHandler) -> bool) -> bool {
         core.membership
             .is_quorum(|id| id == core.my_id || self.learner_matches(id, &predicate))
     }
 
-    /// Returns whether server `id` is a connected follower that matches `predicate`.
-    ///
-    /// D6: a voter that was restarted as an observer acknowledges no proposals, so it never
-    /// matches.
+    /// Returns whether server `id` is a learner that can count toward a quorum, and matches
+    /// `predicate`.
     fn learner_matches(&self, id: ServerId, predicate: impl Fn(&LearnerHandler) -> bool) -> bool {
         let mut learners = self.learners.values();
-        learners.any(|learner| learner.id == Some(id) && learner.is_follower && predicate(learner))
+        learners
+            .any(|learner| learner.id == Some(id) && self.can_count(learner) && predicate(learner))
+    }
+
+    /// Returns whether `learner` can count toward a quorum in the current stage.
+    ///
+    /// D6: an observer acknowledges no proposals, even if the leader lists it as a voter. R12: it
+    /// does accept the epoch and acknowledge NEWLEADER, which its pending promotion may depend on.
+    fn can_count(&self, learner: &LearnerHandler) -> bool {
+        learner.is_follower || (learner.is_pending_voter && self.stage < Stage::Broadcasting)
     }
 
     pub(super) fn on_message(

@@ -81,10 +81,14 @@ impl Leader {
 
     /// Activates the configuration in NEWLEADER, which both quorums have acknowledged (R9).
     ///
-    /// Returns `false` if this member cannot lead it. The next election spreads the configuration.
+    /// Returns `false` if this member cannot lead it, or if its quorum includes a promoted observer,
+    /// which has to reconnect as a follower (R12). The next election spreads the configuration.
     pub(super) fn commit_initial_config(&mut self, core: &mut Core) -> bool {
         core.commit_pending_config();
-        if !core.membership.committed.can_lead(core.my_id) {
+        let has_followers = self.has_quorum(core, |learner| {
+            learner.is_follower && learner.state >= LearnerState::Synced
+        });
+        if !core.membership.committed.can_lead(core.my_id) || !has_followers {
             self.successor = Some(core.my_id);
         }
         self.successor.is_none()
