@@ -181,6 +181,7 @@ impl Member {
                 next_probe: now,
                 quorum_failures: 0,
                 leader_info_timeouts: 0,
+                failed_terms: 0,
                 log_start: recovered.log_start,
                 last_applied: history.last_zxid(),
                 history,
@@ -496,7 +497,19 @@ impl Member {
             }
             Role::Looking => {}
         }
+        if self.is_in_serving_quorum() {
+            self.core.failed_terms = 0;
+        }
         self.check_invariants();
+    }
+
+    /// Returns whether the current term has started to serve (P13).
+    fn is_in_serving_quorum(&self) -> bool {
+        match &self.phase {
+            Phase::Leading(leader) => leader.has_serving_quorum(),
+            Phase::Learning(learner) => learner.role() != Role::Looking,
+            Phase::Draining | Phase::Looking => false,
+        }
     }
 
     fn on_elected(&mut self, now: Duration, vote: Vote) {

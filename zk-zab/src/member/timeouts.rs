@@ -4,6 +4,7 @@ use std::time::Duration;
 
 const MIN_PING_INTERVAL: Duration = Duration::from_micros(500);
 const MAX_PING_INTERVAL: Duration = Duration::from_millis(300);
+const MAX_EPOCH_BACKOFF: Duration = Duration::from_secs(3);
 
 /// The quorum timeouts, as configured in `zoo.cfg`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,6 +74,12 @@ impl Timeouts {
         let factor = 2u32.saturating_pow(failures.saturating_sub(3));
         let wait = silence.saturating_mul(factor);
         wait.min(self.init()).max(silence)
+    }
+
+    /// Returns how long a leader whose terms keep failing waits before it proposes an epoch (P13).
+    /// Its learners give up after `initLimit`.
+    pub(super) fn epoch_backoff(&self) -> Duration {
+        MAX_EPOCH_BACKOFF.min(self.init() / 2)
     }
 
     /// Returns how long an election avoids a candidate that failed to lead (E18). It outlasts that

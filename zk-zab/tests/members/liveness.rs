@@ -365,6 +365,67 @@ fn p12_leader_yields_to_looking_voter_after_max_epoch_wait() {
     }
 }
 
+/// Elects the member, and returns its follower's connection and the milliseconds until LEADERINFO.
+fn start_term(harness: &mut Harness) -> (QuorumConnId, u64) {
+    harness.elect(2);
+    let (conn_id, mut outputs) = harness.connect_learner(1, 1, b"");
+    let mut millis = 0;
+    while !outputs.iter().any(|line| line.starts_with("LEADERINFO")) {
+        assert!(millis < 60_000, "the leader proposes no epoch");
+        outputs = harness.run_ms(100);
+        millis += 100;
+    }
+    (conn_id, millis)
+}
+
+/// Drops the only follower's connection, and waits until the leader has stepped down.
+fn end_term(harness: &mut Harness, conn_id: QuorumConnId) {
+    harness.member.on_disconnect(harness.now, conn_id);
+    harness.run_ms(2000);
+    assert!(harness.member.is_electing());
+}
+
+/// Syncs the follower, after which the leader sends UPTODATE and a PING.
+fn sync_follower(harness: &mut Harness, conn_id: QuorumConnId, epoch: u32) {
+    harness.ack_epoch(conn_id, zxid(1, 3), Some(1));
+    harness.ack(conn_id, epoch, 0);
+    harness.advance_ms(0);
+    assert!(matches!(harness.member.role(), Role::Leading(_)));
+}
+
+#[test]
+fn p13_leader_waits_after_three_failed_terms_until_one_serves() {
+    // The connection drops either after LEADERINFO, or before the follower receives UPTODATE.
+    for is_synced in [false, true] {
+        let mut harness = Harness::looking(recovered(1..4));
+        let mut waits = Vec::new();
+        for epoch in 2..9 {
+            let (conn_id, millis) = start_term(&mut harness);
+            waits.push(millis);
+            let serves = epoch == 6;
+            if is_synced || serves {
+                sync_follower(&mut harness, conn_id, epoch);
+            }
+            if serves {
+                harness.recv_on(conn_id, pong());
+            }
+            end_term(&mut harness, conn_id);
+        }
+        assert_eq!(waits, [0, 0, 0, 3000, 3000, 0, 0], "{is_synced}");
+    }
+}
+
+#[test]
+fn p13_wait_ends_before_learners_reach_init_limit() {
+    let timeouts = Timeouts::new(Duration::from_millis(200), 10, 5);
+    let mut harness = Harness::looking_with(recovered(1..4), timeouts);
+    for _ in 0..3 {
+        let (conn_id, _) = start_term(&mut harness);
+        end_term(&mut harness, conn_id);
+    }
+    assert_eq!(start_term(&mut harness).1, 1000);
+}
+
 #[test]
 fn e17_election_is_abandoned_once_its_voters_or_its_winner_move_on() {
     let mut harness = Harness::leader(recovered(1..4));

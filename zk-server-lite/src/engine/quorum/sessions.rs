@@ -39,8 +39,11 @@ impl Quorum {
                 %zxid,
                 epoch = epoch.0,
                 sessions = replica.sessions.len(),
-                "writes after this zxid may have been lost, so no earlier session can resume; \
-                 their ephemeral nodes remain until they time out"
+                "no earlier session can resume, because {} or more epochs have passed since this \
+                 zxid. Either members lost data or were repaired, and later writes may have been \
+                 lost, or that many terms failed in a row, which loses no write. The sessions' \
+                 ephemeral nodes remain until they time out",
+                Epoch::ROLLBACK_SKIP
             );
         }
         let previous = self.last_epoch.replace(epoch);

@@ -1,5 +1,7 @@
 //! Epoch negotiation on the leader: FOLLOWERINFO, LEADERINFO and ACKEPOCH.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use zk_proto::Zxid;
 use zk_proto::quorum::{LearnerInfo, QuorumMessage, ServerId};
@@ -12,7 +14,30 @@ use crate::epoch::Epoch;
 use crate::origin::{Extension, Origin};
 use crate::quorum_config::MAX_UNKNOWN_SERVERS;
 
+/// The number of terms in a row that may fail before the leader backs off (P13).
+const MAX_IMMEDIATE_TERMS: u32 = 3;
+
 impl Leader {
+    /// Returns when a new leader may propose its epoch, or `None` if it need not wait.
+    ///
+    /// P13: each failed term uses up an epoch, and 1,000 of them look like a rollback (L6).
+    pub(super) fn start_backoff(core: &Core, now: Duration) -> Option<Duration> {
+        if core.failed_terms < MAX_IMMEDIATE_TERMS {
+            return None;
+        }
+        let backoff = core.timeouts.epoch_backoff();
+        tracing::warn!(
+            sid = core.my_id.0,
+            epoch = core.disk.durable().accepted_epoch.0,
+            "the last {} terms of this leader failed before they served, so it waits {backoff:?} \
+             before it starts the next; check the followers' logs and their connections to its \
+             quorum port. {} failed terms in a row end all sessions",
+            core.failed_terms,
+            Epoch::ROLLBACK_SKIP
+        );
+        Some(now.saturating_add(backoff))
+    }
+
     pub(super) fn on_learner_info(
         &mut self,
         core: &mut Core,

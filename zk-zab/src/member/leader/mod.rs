@@ -48,6 +48,8 @@ pub(super) struct Leader {
     learners: BTreeMap<QuorumConnId, LearnerHandler>,
     pending_resyncs: BTreeMap<ServerId, PendingResync>,
     elected_at: Duration,
+    /// Set while the leader waits before it proposes an epoch (P13).
+    backoff_until: Option<Duration>,
     /// When the new epoch last came closer to being established.
     last_progress: Duration,
     /// When a quorum was last connected, until the epoch is established.
@@ -95,6 +97,7 @@ impl Leader {
             learners: BTreeMap::new(),
             pending_resyncs: BTreeMap::new(),
             elected_at: now,
+            backoff_until: Self::start_backoff(core, now),
             last_progress: now,
             last_quorum: now,
             last_caught_up: now,
@@ -117,7 +120,13 @@ impl Leader {
     }
 
     pub(super) fn next_deadline(&self) -> Duration {
-        self.next_ping
+        self.backoff_until
+            .map_or(self.next_ping, |until| until.min(self.next_ping))
+    }
+
+    /// Returns whether a quorum has replied to a PING, which a follower does only while it serves.
+    pub(super) fn has_serving_quorum(&self) -> bool {
+        self.confirmed_round > 0
     }
 
     pub(super) fn close(self, core: &mut Core) {
@@ -344,6 +353,10 @@ impl Leader {
     /// Advances the leader through its stages until it has to wait for a disk write or a reply from
     /// a learner.
     pub(super) fn advance(&mut self, core: &mut Core, now: Duration) {
+        if self.backoff_until.is_some_and(|until| now < until) {
+            return;
+        }
+        self.backoff_until = None;
         loop {
             let durable = core.disk.durable();
             match self.stage {
@@ -368,6 +381,7 @@ impl Leader {
                     let max_accepted = accepted_epochs.chain(own).max();
                     self.epoch = max_accepted.unwrap_or_default().next();
                     core.write(Write::AcceptedEpoch(self.epoch));
+                    core.failed_terms = core.failed_terms.saturating_add(1);
                     self.stage = Stage::AwaitAckEpoch;
                     self.announce_epoch(core);
                 }
