@@ -30,7 +30,7 @@ use crate::storage::format::entry::is_successor;
 use crate::storage::format::manifest::{MANIFEST_FILE, Manifest, TOKEN_FILE};
 use crate::storage::format::{
     Compression, Corruption, Discard, LogEntry, LogReader, RealDisk, Recovery, Restore,
-    RestoreError, SeenTxns, StorageError, VERSION_DIR, names, snapshot_read,
+    RestoreError, SeenTxns, StorageError, VERSION_DIR, check_log_name, names, snapshot_read,
 };
 pub use crate::storage::store::Repair;
 
@@ -290,10 +290,11 @@ impl DataFiles {
             }
             reports.push(report);
         }
-        for (first, path) in &self.logs {
+        for (index, (first, path)) in self.logs.iter().enumerate() {
+            let next_name = self.logs.get(index + 1).map(|(name, _)| *name);
             let mut report = FileReport::new(path);
             let visit = |record: Record<'_>| visit(path, record);
-            match scan_log(&mut report, *first, &mut order, visit) {
+            match scan_log(&mut report, *first, next_name, &mut order, visit) {
                 Ok(visited) => visited?,
                 Err(error) => report.damage.push(Damage::from_error(&error, order.last)),
             }
@@ -363,15 +364,17 @@ impl DataFiles {
 }
 
 /// Reads the log of `report`, which is named after `first`, including the entries after any damage.
-/// The inner error is the visitor's.
+/// `next_name` is the zxid in the next log's name. The inner error is the visitor's.
 fn scan_log(
     report: &mut FileReport,
     first: Zxid,
+    next_name: Option<Zxid>,
     order: &mut LogOrder,
     mut visit: impl FnMut(Record<'_>) -> io::Result<()>,
 ) -> Result<io::Result<()>, StorageError> {
     let (path, damage) = (&report.path, &mut report.damage);
     let mut reader = LogReader::open(&RealDisk, path)?;
+    let mut is_misnamed = false;
     loop {
         let last = order.last;
         let Some(entry) = reader.next_entry()? else {
@@ -396,8 +399,15 @@ fn scan_log(
         let (offset, zxid) = (entry.offset, entry.zxid);
         let (header, txn, digest) = decode_txn(&entry.payload)
             .map_err(|error| StorageError::corrupt(path, offset, error))?;
-        // Only a file's first problem can be a gap of its own.
-        if let Some((kind, reason)) = order.check(&entry)
+        if let Err(corruption) = check_log_name(&entry, first, next_name) {
+            let reason = corruption.to_string();
+            damage.push(Damage::new(DamageKind::Corrupt, offset, last, reason));
+            is_misnamed = true;
+        }
+        // A misnamed file must not make the later ones look out of order. Only a file's first
+        // problem can be a gap of its own.
+        if !is_misnamed
+            && let Some((kind, reason)) = order.check(&entry)
             && damage.is_empty()
         {
             damage.push(Damage::new(kind, offset, last, reason));
@@ -432,6 +442,7 @@ impl LogOrder {
     fn check(&mut self, entry: &LogEntry) -> Option<(DamageKind, String)> {
         let (zxid, previous) = (entry.zxid, self.last.max(self.snapshot));
         self.last = self.last.max(Some(zxid));
+        self.seen.on_read(entry);
         if Some(zxid) <= self.snapshot || Some(zxid) <= previous && self.seen.is_repeat(entry) {
             return None;
         }

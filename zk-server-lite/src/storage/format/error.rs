@@ -77,6 +77,27 @@ pub enum StorageError {
         /// Whether that transaction has a digest, which matches.
         is_verified: bool,
     },
+    /// The log returns to an epoch that it has left, so it holds two histories. A repair cannot
+    /// choose between them.
+    #[error(
+        "{} has zxid {found} at byte {offset}, but the log has already reached a later epoch with \
+         zxid {previous} in {}. These cannot both be part of the history, and no file was changed. \
+         Compare them with `zk dump`, and move the wrong file away or restore a backup",
+        file.display(),
+        previous_file.display()
+    )]
+    ConflictingLogs {
+        /// The log file that has the transaction of the earlier epoch.
+        file: PathBuf,
+        /// The byte offset of that transaction.
+        offset: u64,
+        /// The zxid of that transaction.
+        found: Zxid,
+        /// The log file that has reached the later epoch.
+        previous_file: PathBuf,
+        /// The last zxid that was read before.
+        previous: Zxid,
+    },
     /// The log file that the server was writing is missing.
     #[error("{} is missing", file.display())]
     MissingLog {
@@ -278,6 +299,15 @@ pub enum Corruption {
     ZxidOutOfOrder {
         /// The zxid of the preceding transaction.
         previous: Zxid,
+    },
+    /// A log starts in a later epoch than both its name and the name of the next log.
+    #[error(
+        "its first transaction, zxid {found}, is from a later epoch than its name and the next \
+         log; move the file away if it does not belong here"
+    )]
+    MisnamedLog {
+        /// The zxid of the file's first transaction.
+        found: Zxid,
     },
     /// A record could not be decoded.
     #[error(transparent)]

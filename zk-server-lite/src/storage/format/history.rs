@@ -7,6 +7,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 
 use zk_proto::Zxid;
+use zk_proto::txn::FileHeader;
 
 use super::disk::Disk;
 use super::entry::{is_error, is_successor};
@@ -21,28 +22,85 @@ const MAX_REPEATED_TXNS: usize = 1 << 18;
 /// sorts before files that were written earlier.
 const OVERLAPPING_FILES: usize = 3;
 
-/// The zxids and checksums of the latest transactions, with which repeated entries are recognized.
+/// What has been read so far, with which repeated entries are recognized.
 #[derive(Debug, Default)]
-pub(crate) struct SeenTxns(VecDeque<(Zxid, u32)>);
+pub(crate) struct SeenTxns {
+    /// The zxids and checksums of the latest transactions.
+    latest: VecDeque<(Zxid, u32)>,
+    /// The zxid of the last entry that was read, even if it was skipped.
+    last_read: Option<Zxid>,
+    /// The epochs in which the log has repeated an entry.
+    repeated_epochs: BTreeSet<u32>,
+}
 
 impl SeenTxns {
-    pub(crate) fn push(&mut self, entry: &LogEntry) {
-        if self.0.len() == MAX_REPEATED_TXNS {
-            self.0.pop_front();
+    /// Records that `entry` was read. Call this first, for every entry.
+    pub(crate) fn on_read(&mut self, entry: &LogEntry) {
+        let epoch = entry.zxid.epoch();
+        let previous = self.last_read.replace(entry.zxid);
+        let goes_back = previous.is_some_and(|last| last.epoch() == epoch && entry.zxid <= last);
+        if (goes_back && !is_error(&entry.payload)) || self.contains(entry) {
+            self.repeated_epochs.insert(epoch);
         }
-        self.0.push_back((entry.zxid, entry.checksum));
+    }
+
+    /// Records a new transaction.
+    pub(crate) fn push(&mut self, entry: &LogEntry) {
+        if self.latest.len() == MAX_REPEATED_TXNS {
+            self.latest.pop_front();
+        }
+        self.latest.push_back((entry.zxid, entry.checksum));
+    }
+
+    fn last_zxid(&self) -> Option<Zxid> {
+        self.latest.back().map(|(zxid, _)| *zxid)
+    }
+
+    fn checksum(&self, zxid: Zxid) -> Option<u32> {
+        // Nearly every entry is new, so avoid the search.
+        if Some(zxid) > self.last_zxid() {
+            return None;
+        }
+        let found = self.latest.binary_search_by_key(&zxid, |(seen, _)| *seen);
+        found.ok().map(|index| self.latest[index].1)
+    }
+
+    fn contains(&self, entry: &LogEntry) -> bool {
+        self.checksum(entry.zxid) == Some(entry.checksum)
+    }
+
+    /// Returns whether the log has continued into a later epoch without `zxid`.
+    fn has_skipped(&self, zxid: Zxid) -> bool {
+        let is_later = |last: Zxid| last.epoch() > zxid.epoch();
+        self.last_zxid().is_some_and(is_later) && self.checksum(zxid).is_none()
     }
 
     /// Returns whether `entry`, whose zxid is not the highest so far, is one that Apache ZooKeeper
     /// logs out of order (disk-formats, 2).
     pub(crate) fn is_repeat(&self, entry: &LogEntry) -> bool {
-        match self.0.binary_search_by_key(&entry.zxid, |(zxid, _)| *zxid) {
-            Ok(index) if index + 1 == self.0.len() && is_error(&entry.payload) => true,
-            Ok(index) => self.0[index].1 == entry.checksum,
-            // An earlier file continued into the next epoch without it, so it was never committed.
-            Err(_) => (self.0.back()).is_some_and(|(last, _)| entry.zxid.epoch() < last.epoch()),
-        }
+        let is_error_after_last = Some(entry.zxid) == self.last_zxid() && is_error(&entry.payload);
+        // A file that starts with a repeat sorts before files that were written earlier. What it
+        // has skipped was never committed. Without a repeat, nothing explains that order.
+        let is_uncommitted =
+            self.has_skipped(entry.zxid) && self.repeated_epochs.contains(&entry.zxid.epoch());
+        self.contains(entry) || is_error_after_last || is_uncommitted
     }
+}
+
+/// Fails if `entry` starts the log that is named after `name`, but belongs to a later epoch than
+/// both that name and `next_name`. It would then hide the transactions in the next log.
+pub(crate) fn check_log_name(
+    entry: &LogEntry,
+    name: Zxid,
+    next_name: Option<Zxid>,
+) -> Result<(), Corruption> {
+    let found = entry.zxid;
+    let is_first = entry.offset == FileHeader::LENGTH as u64;
+    let is_earlier = |other: Zxid| other.epoch() < found.epoch();
+    if is_first && is_earlier(name) && next_name.is_some_and(is_earlier) {
+        return Err(Corruption::MisnamedLog { found });
+    }
+    Ok(())
 }
 
 /// A sign that transactions are missing before the first one of an epoch, whose digest can refute it.
@@ -153,7 +211,11 @@ impl HistoryReader {
                 continue;
             };
             if let Some(entry) = reader.next_entry()? {
-                if self.accept(&entry)? {
+                let next_name = self.files.front().map(|(name, _)| *name);
+                if let Err(corruption) = check_log_name(&entry, self.first_in_file, next_name) {
+                    let error = StorageError::corrupt(reader.path(), entry.offset, corruption);
+                    self.skip_misnamed_log(error)?;
+                } else if self.accept(&entry)? {
                     return Ok(Some(entry));
                 }
             } else if let Some(mut end) = reader.end() {
@@ -174,18 +236,43 @@ impl HistoryReader {
         }
     }
 
+    /// Skips the rest of the open file, or fails with `error` if its name says that it is needed.
+    ///
+    /// Apache ZooKeeper does not read the files before `start_file` at all.
+    fn skip_misnamed_log(&mut self, error: StorageError) -> Result<(), StorageError> {
+        if self.first_in_file >= self.start_file {
+            return Err(error);
+        }
+        self.harmless.get_or_insert(error);
+        self.reader = None;
+        Ok(())
+    }
+
     /// Checks that `entry` continues the history, and returns whether it is a new transaction.
     fn accept(&mut self, entry: &LogEntry) -> Result<bool, StorageError> {
         let (previous, zxid) = (self.last, entry.zxid);
+        self.seen.on_read(entry);
         // The log before a snapshot may have gaps, or hold another history.
         if zxid <= self.base || zxid <= previous && self.seen.is_repeat(entry) {
             self.has_overlap |= zxid > self.base;
-            self.close_hole();
+            // An entry that the snapshot covers says nothing about damage after later ones.
+            if zxid > self.base || previous == self.base {
+                self.close_hole();
+            }
             return Ok(false);
         }
         let is_next = previous.0.checked_add(1) == Some(zxid.0);
         if !is_next || self.hole.is_some() {
             let file = self.reader.as_ref().map_or(&*self.dir, LogReader::path);
+            if self.seen.has_skipped(zxid) {
+                return Err(StorageError::ConflictingLogs {
+                    file: file.to_owned(),
+                    offset: entry.offset,
+                    found: zxid,
+                    previous_file: self.dir.join(names::log(self.last_file)),
+                    previous,
+                });
+            }
             if zxid <= previous {
                 let corruption = Corruption::ZxidOutOfOrder { previous };
                 return Err(StorageError::corrupt(file, entry.offset, corruption));

@@ -42,7 +42,7 @@ pub(crate) use displace::{can_displace_all, expire_displaced};
 pub use epochs::EpochFiles;
 pub(crate) use epochs::{ENSEMBLE_ID_FILE, member_files};
 pub use error::{Corruption, StorageError};
-pub(crate) use history::{HistoryReader, SeenTxns};
+pub(crate) use history::{HistoryReader, SeenTxns, check_log_name};
 pub use layout::DataDir;
 pub use lock::DataDirLock;
 pub use names::VERSION_DIR;

@@ -152,7 +152,8 @@ impl<'a> Recovery<'a> {
     ///
     /// # Errors
     ///
-    /// Fails on I/O errors, and on intact transactions that this server cannot decode.
+    /// Fails on I/O errors, on intact transactions that this server cannot decode, and on logs that
+    /// hold two histories.
     pub fn scan(
         disk: &'a dyn Disk,
         snap_dir: &'a Path,
@@ -247,6 +248,7 @@ impl<'a> Recovery<'a> {
             Ok(value) => Ok(Some(value)),
             Err(
                 error @ (StorageError::Io { .. }
+                | StorageError::ConflictingLogs { .. }
                 | StorageError::Corrupt {
                     corruption: Corruption::Decode(_),
                     ..

@@ -495,3 +495,76 @@ fn digest_decides_about_invalid_data_at_the_end_of_an_epoch() {
         }
     }
 }
+
+/// Returns an Apache member's files, and a log named after 1:2 that holds only transaction 9:1.
+fn apache_member_with_misnamed_log(snapshot: Option<&str>) -> MemoryDisk {
+    let disk = apache_member(&[&[1, 2, 3], &[4, 5], &[6, 7]]);
+    let foreign = apache_member(&[&[91]]);
+    let log = foreign.content(Path::new("/version-2/log.900000001"));
+    disk.put(Path::new("/version-2/log.100000002"), &log.unwrap());
+    if let Some(zxid) = snapshot {
+        let empty = disk.content(Path::new("/version-2/snapshot.0")).unwrap();
+        disk.put(Path::new(&format!("/version-2/snapshot.{zxid}")), &empty);
+    }
+    disk
+}
+
+#[test]
+fn misnamed_log_before_the_snapshot_is_ignored_as_in_apache() {
+    let disk = apache_member_with_misnamed_log(Some("100000004"));
+    let dir = Path::new("/version-2");
+    let recovery = Recovery::scan(&disk, dir, dir, false, &mut Discard).unwrap();
+    let warning = recovery.complete().unwrap().report.warnings[0].to_string();
+    assert!(warning.contains("log.100000002 is corrupt"), "{warning}");
+    for _ in 0..2 {
+        assert_eq!(serves(&disk, true), Some(Zxid::new(1, 7)));
+    }
+}
+
+#[test]
+fn misnamed_log_after_the_snapshot_is_refused() {
+    let disk = apache_member_with_misnamed_log(None);
+    let before = files(&disk, "/version-2/log.");
+    let error = open_member(&disk).unwrap_err().to_string();
+    assert!(error.contains("log.100000002 is corrupt"), "{error}");
+    assert_eq!(files(&disk, "/version-2/log."), before);
+
+    disk.remove(Path::new("/version-2/log.100000002")).unwrap();
+    assert_eq!(serves(&disk, true), Some(Zxid::new(1, 7)));
+}
+
+/// No entry is repeated here, unlike in `history_may_end_in_a_file_that_does_not_sort_last`.
+#[test]
+fn later_epoch_in_an_old_log_does_not_hide_the_transactions_after_it() {
+    for logs in [
+        &[&[1, 2, 3, 21][..], &[4, 5], &[6, 7]][..],
+        &[&[1, 2, 21, 3], &[4, 5]],
+        &[&[1, 2, 21, 3, 4]],
+    ] {
+        for snapshot in ["0", "100000002"] {
+            let disk = apache_member(logs);
+            let empty = disk.content(Path::new("/version-2/snapshot.0")).unwrap();
+            let path = format!("/version-2/snapshot.{snapshot}");
+            disk.put(Path::new(&path), &empty);
+            let error = open_member(&disk).unwrap_err();
+            assert!(
+                matches!(error, StorageError::ConflictingLogs { .. }),
+                "{logs:?}, {snapshot}: {error}"
+            );
+        }
+    }
+}
+
+/// `log.100000003` was written last, and the snapshot covers all of `log.100000005`.
+#[test]
+fn older_entries_in_a_later_file_do_not_excuse_damage() {
+    let disk = apache_member(&[&[1, 2, 3, 4], &[5], &[3, 4, 5, 21, 22, 23, 24]]);
+    let empty = disk.content(Path::new("/version-2/snapshot.0")).unwrap();
+    disk.put(Path::new("/version-2/snapshot.200000001"), &empty);
+    edit(&disk, "/version-2/log.100000003", |log| {
+        let entry = (log.len() - 16) / 7;
+        log[16 + 5 * entry + 20] ^= 1;
+    });
+    let error = open_member(&disk).unwrap_err().to_string();
+    assert!(error.contains("log.100000003 is corrupt"), "{error}");
+}
