@@ -18,7 +18,7 @@ use zk_proto::frame::{FrameDecoder, FrameError};
 
 use super::auth::{AuthProgress, AuthState, Authenticator};
 use crate::config::TlsMode;
-use crate::config::Word;
+use crate::config::{Whitelist, Word};
 use crate::net::{TLS_ALERT, TLS_HANDSHAKE_RECORD};
 use crate::server::runtime::conn_handle::ConnHandle;
 use crate::server::runtime::disconnect_reason::DisconnectReason;
@@ -381,7 +381,7 @@ impl Connection {
         mut bytes: BytesMut,
     ) -> Result<NextStep, ShuttingDown> {
         if self.stage == Stage::Handshake {
-            match parse_preamble(&bytes) {
+            match parse_preamble(&bytes, &shared.config.four_letter_words) {
                 Preamble::Frame => {}
                 Preamble::Incomplete => {
                     self.pending_mut().partial = bytes;
@@ -532,18 +532,18 @@ enum Preamble {
     Frame,
 }
 
-fn parse_preamble(bytes: &[u8]) -> Preamble {
+fn parse_preamble(bytes: &[u8], whitelist: &Whitelist) -> Preamble {
     let Some(first) = bytes.first_chunk() else {
         return Preamble::Incomplete;
     };
     match Word::parse(first) {
         None => Preamble::Frame,
-        Some(word) if word != Word::Stmk => Preamble::Word(word, None),
-        // `stmk` is followed by an 8-byte argument.
-        Some(word) => match bytes[4..].first_chunk() {
+        // `stmk` is followed by an 8-byte argument, which a refusal does not wait for.
+        Some(word @ Word::Stmk) if whitelist.allows(word.name()) => match bytes[4..].first_chunk() {
             None => Preamble::Incomplete,
             Some(argument) => Preamble::Word(word, Some(i64::from_be_bytes(*argument))),
         },
+        Some(word) => Preamble::Word(word, None),
     }
 }
 

@@ -212,10 +212,16 @@ fn only_whitelisted_commands_are_executed(mode: Mode) {
     let server =
         mode.start(|config| config.four_letter_words = Whitelist::Only(vec!["srvr".to_owned()]));
     let address = server.addr().unwrap();
-    assert_eq!(
-        word(address, "ruok"),
-        "ruok is not executed because it is not in the whitelist.\n"
-    );
+    for (request, name) in [
+        ("ruok", "ruok"),
+        ("stmk", "stmk"),
+        ("stmk\0\0\0\0\0\0\0\x07", "stmk"),
+    ] {
+        assert_eq!(
+            word(address, request),
+            format!("{name} is not executed because it is not in the whitelist.\n")
+        );
+    }
     assert!(word(address, "srvr").starts_with("Zookeeper version: "));
     // An unknown four-letter word is parsed as a frame length of almost 2 GB.
     assert_eq!(word(address, "abcd"), "");
