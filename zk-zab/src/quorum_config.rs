@@ -34,6 +34,8 @@ pub struct QuorumConfig {
     /// Each voter's group and weight. In a simple majority configuration, all voters belong to the
     /// same group.
     voters: BTreeMap<ServerId, Voter>,
+    /// The total weight of each group that has any, including the weight of its observers.
+    group_weights: BTreeMap<i64, u128>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,8 +51,8 @@ pub enum InvalidConfig {
     /// The line with this number, counting from 1, has an unknown key or a malformed value.
     #[error("line {0} is not a valid server.N, group.N, weight.N or version line")]
     Malformed(usize),
-    /// This server is a voter outside all groups, is in several groups, or is a non-voter in one.
-    #[error("server.{0} must be a participant and belong to exactly one group")]
+    /// This server is a voter outside all groups, is in several groups, or is not a member.
+    #[error("server.{0} must have a server.N line and belong to exactly one group")]
     Groups(ServerId),
     /// There is no participant with a nonzero weight.
     #[error("no member is a participant with a nonzero weight, so no leader can be elected")]
@@ -65,9 +67,13 @@ impl QuorumConfig {
     /// Groups with a total weight of 0 are ignored. Weights default to 1. A voter with weight 0
     /// never becomes leader. Of several members with the same id, the last one is kept.
     ///
+    /// A group may list observers, whose weight defaults to 0. As in Apache ZooKeeper, it counts
+    /// toward the group's total, although they never vote.
+    ///
     /// # Errors
     ///
-    /// Returns an error if the groups do not partition the voters, or if no member can lead.
+    /// Returns an error if a voter is in no group, if a group lists an unknown server or one of
+    /// another group, or if no member can lead.
     pub fn new(
         members: impl IntoIterator<Item = MemberConfig>,
         groups: BTreeMap<i64, Vec<i64>>,
@@ -75,28 +81,43 @@ impl QuorumConfig {
     ) -> Result<Self, InvalidConfig> {
         let mut config = Self::from_members(members);
         if !groups.is_empty() {
-            let mut ungrouped = std::mem::take(&mut config.voters);
-            for (&group, ids) in &groups {
-                for &id in ids {
-                    let (sid, weight) = (ServerId(id), weights.get(&id).copied().unwrap_or(1));
-                    ungrouped.remove(&sid).ok_or(InvalidConfig::Groups(sid))?;
-                    config.voters.insert(sid, Voter { group, weight });
-                    config.weights.insert(id, weight);
-                }
-            }
-            if let Some((id, _)) = ungrouped.pop_first() {
-                return Err(InvalidConfig::Groups(id));
-            }
-            config.groups = groups;
-            config
-                .groups
-                .values_mut()
-                .for_each(|ids| ids.sort_unstable());
+            config.set_groups(groups, weights)?;
         }
         if !config.voters().any(|id| config.can_lead(id)) {
             return Err(InvalidConfig::NoCandidate);
         }
         Ok(config)
+    }
+
+    fn set_groups(
+        &mut self,
+        mut groups: BTreeMap<i64, Vec<i64>>,
+        weights: &BTreeMap<i64, u64>,
+    ) -> Result<(), InvalidConfig> {
+        self.group_weights.clear();
+        for (&group, ids) in &mut groups {
+            ids.sort_unstable();
+            for &id in &*ids {
+                let sid = ServerId(id);
+                let member = self.member(sid).ok_or(InvalidConfig::Groups(sid))?;
+                let default_weight = if member.is_observer { 0 } else { 1 };
+                let weight = weights.get(&id).copied().unwrap_or(default_weight);
+                if self.weights.insert(id, weight).is_some() {
+                    return Err(InvalidConfig::Groups(sid));
+                }
+                if let Some(voter) = self.voters.get_mut(&sid) {
+                    *voter = Voter { group, weight };
+                }
+                if weight > 0 {
+                    *self.group_weights.entry(group).or_default() += u128::from(weight);
+                }
+            }
+        }
+        self.groups = groups;
+        match self.voters().find(|id| !self.weights.contains_key(&id.0)) {
+            Some(ungrouped) => Err(InvalidConfig::Groups(ungrouped)),
+            None => Ok(()),
+        }
     }
 
     /// Creates a simple majority configuration whose voters have no ports, for transports that
@@ -112,9 +133,11 @@ impl QuorumConfig {
             weight: 1,
         };
         let voters = members.values().filter(|member| !member.is_observer);
+        let voters: BTreeMap<_, _> = voters.map(|member| (member.id, voter)).collect();
         Self {
             version: Zxid(0),
-            voters: voters.map(|member| (member.id, voter)).collect(),
+            group_weights: [(voter.group, voters.len() as u128)].into(),
+            voters,
             members: members.into_values().collect(),
             groups: BTreeMap::new(),
             weights: BTreeMap::new(),
@@ -154,7 +177,7 @@ impl QuorumConfig {
 
     /// Returns whether the same sets of servers are quorums of `other`.
     pub(crate) fn has_same_quorums(&self, other: &Self) -> bool {
-        self.voters == other.voters
+        self.voters == other.voters && self.group_weights == other.group_weights
     }
 
     /// Returns the ids of all voters.
@@ -179,26 +202,19 @@ impl QuorumConfig {
     /// server belongs to the set.
     pub fn is_quorum(&self, is_in_set: impl Fn(ServerId) -> bool) -> bool {
         // The leader calls this for every transaction, so avoid allocating.
-        let (mut majority_groups, mut weighted_groups) = (0, 0);
-        let mut last = None;
-        while let Some(group) = self.next_group(last) {
-            last = Some(group);
-            let (mut set_weight, mut total_weight) = (0, 0);
-            for (id, voter) in self.voters.iter().filter(|(_, v)| v.group == group) {
-                total_weight += u128::from(voter.weight);
-                set_weight += u128::from(u64::from(is_in_set(*id)) * voter.weight);
+        let mut majority_groups = 0;
+        for (group, total_weight) in &self.group_weights {
+            let mut set_weight = 0;
+            for (id, voter) in &self.voters {
+                if voter.group == *group && is_in_set(*id) {
+                    set_weight += u128::from(voter.weight);
+                }
             }
-            weighted_groups += usize::from(total_weight > 0);
-            majority_groups += usize::from(set_weight > total_weight / 2);
+            if set_weight > total_weight / 2 {
+                majority_groups += 1;
+            }
         }
-        majority_groups > weighted_groups / 2
-    }
-
-    fn next_group(&self, last: Option<i64>) -> Option<i64> {
-        let groups = self.voters.values().map(|voter| voter.group);
-        groups
-            .filter(|group| last.is_none_or(|last| *group > last))
-            .min()
+        majority_groups > self.group_weights.len() / 2
     }
 }
 
@@ -318,5 +334,24 @@ mod tests {
             parse(1, "group.1=1\nweight.1=0"),
             Err(InvalidConfig::NoCandidate)
         );
+    }
+
+    #[test]
+    fn e15_observer_adds_its_weight_to_its_group_but_never_votes() {
+        let parse = |weight: &str| {
+            let voters = "server.1=a:1:2\nserver.2=b:1:2\nserver.3=c:1:2";
+            let text = format!("{voters}\nserver.4=d:1:2:observer\ngroup.1=1:2:3:4\n{weight}");
+            text.parse::<QuorumConfig>().unwrap()
+        };
+        let weightless = parse("weight.4=0");
+        assert_eq!(parse(""), weightless);
+        assert!(weightless.is_quorum(|id| [1, 2].contains(&id.0)));
+
+        let weighted = parse("weight.4=1");
+        assert!(!weighted.is_quorum(|id| [1, 2, 4].contains(&id.0)));
+        assert!(weighted.is_quorum(|id| [1, 2, 3].contains(&id.0)));
+        assert!(!weighted.is_voter(ServerId(4)) && !weighted.can_lead(ServerId(4)));
+        assert!(!weighted.has_same_quorums(&weightless));
+        assert_eq!(weighted.to_string().parse(), Ok(weighted));
     }
 }

@@ -249,6 +249,13 @@ impl EnsembleSettings {
                 errors.push(ConfigError::Invalid(error.to_string()));
                 QuorumConfig::majority([])
             });
+        if quorum.is_hierarchical() && !quorum.is_quorum(|_| true) {
+            errors.push(ConfigError::Invalid(
+                "even all participants together are no quorum, because the observers in their \
+                 groups have too much weight; set weight.N=0 for each observer"
+                    .to_owned(),
+            ));
+        }
         let mut membership = Membership::from(quorum.with_version(version));
         membership.reconfig_enabled = reconfig_enabled;
         membership.strict_bootstrap = self.strict_bootstrap;

@@ -290,7 +290,12 @@ fn invalid_ensemble_config_is_rejected_with_reason() {
         (
             "1",
             "group.1=1",
-            "server.2 must be a participant and belong",
+            "server.2 must have a server.N line and belong",
+        ),
+        (
+            "1",
+            "server.9=zk9:1:2:observer\ngroup.1=1:2:9\nweight.9=5",
+            "set weight.N=0 for each observer",
         ),
         ("1", "group.1=1:x", "numeric server and group ids"),
         ("1", "zkServerLite.sessionSecret=short", "16 characters"),

@@ -539,10 +539,12 @@ fn parse_preamble(bytes: &[u8], whitelist: &Whitelist) -> Preamble {
     match Word::parse(first) {
         None => Preamble::Frame,
         // `stmk` is followed by an 8-byte argument, which a refusal does not wait for.
-        Some(word @ Word::Stmk) if whitelist.allows(word.name()) => match bytes[4..].first_chunk() {
-            None => Preamble::Incomplete,
-            Some(argument) => Preamble::Word(word, Some(i64::from_be_bytes(*argument))),
-        },
+        Some(word @ Word::Stmk) if whitelist.allows(word.name()) => {
+            match bytes[4..].first_chunk() {
+                None => Preamble::Incomplete,
+                Some(argument) => Preamble::Word(word, Some(i64::from_be_bytes(*argument))),
+            }
+        }
         Some(word) => Preamble::Word(word, None),
     }
 }
