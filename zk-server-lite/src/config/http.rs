@@ -1,11 +1,12 @@
 //! The settings of the AdminServer (`admin.*`) and the Prometheus endpoint (`metricsProvider.*`).
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use zk_auth::tls::{ClientAuth, TlsSettings};
 use zk_proto::properties::Property;
 
+use super::address::with_port;
 use super::diagnostics::{ConfigError, ConfigWarning};
 use super::security::{SecurityConfig, TlsMode};
 use super::tls_keys::TlsKeys;
@@ -96,7 +97,7 @@ impl HttpConfig {
 struct PortKeys {
     /// Set by the key that turns the port on or off.
     is_enabled: Option<bool>,
-    ip: Option<IpAddr>,
+    host: Option<SocketAddr>,
     port: Option<u16>,
     /// The lines that matter only if the port is open.
     lines: Vec<Property>,
@@ -114,8 +115,8 @@ impl PortKeys {
             warnings.extend(lines.map(|line| ConfigWarning::no_effect(line, reason_if_closed)));
             return None;
         }
-        let ip = self.ip.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
-        Some(SocketAddr::new(ip, self.port.unwrap_or(default_port)))
+        let host = self.host.unwrap_or((Ipv4Addr::LOCALHOST, 0).into());
+        Some(with_port(host, self.port.unwrap_or(default_port)))
     }
 }
 
@@ -153,7 +154,9 @@ impl HttpKeys {
                 port.is_enabled = Some(text == PROMETHEUS_PROVIDER);
                 return Ok(true);
             }
-            "admin.serverAddress" | "metricsProvider.httpHost" => port.ip = Some(resolve(&value)?),
+            "admin.serverAddress" | "metricsProvider.httpHost" => {
+                port.host = Some(resolve(&value)?)
+            }
             "admin.serverPort" | "metricsProvider.httpPort" => {
                 port.port = Some(value.number("a port from 0 to 65535")?);
             }
@@ -210,7 +213,7 @@ impl HttpKeys {
         errors: &mut Vec<ConfigError>,
         warnings: &mut Vec<ConfigWarning>,
     ) -> HttpConfig {
-        let has_address = self.admin.ip.is_some() || self.admin.port.is_some();
+        let has_address = self.admin.host.is_some() || self.admin.port.is_some();
         let reason = match self.admin.is_enabled {
             Some(_) => "admin.enableServer is false",
             None => "the AdminServer is off; set admin.serverPort",
@@ -257,7 +260,7 @@ impl HttpKeys {
             admin_tls,
             metrics_address: metrics.filter(|_| has_http_port),
             metrics_tls_address: (metrics.zip(self.https_port))
-                .map(|(it, port)| (it.ip(), port).into()),
+                .map(|(address, port)| with_port(address, port)),
             metrics_tls,
             ..self.config
         }

@@ -13,7 +13,8 @@ use std::path::Path;
 use std::{fs, io};
 
 use super::diagnostics::ConfigError;
-use super::value::{Value, resolve_host};
+use super::resolve_host;
+use super::value::Value;
 use zk_proto::Zxid;
 use zk_proto::properties::Property;
 use zk_zab::{MemberConfig, join_host};
@@ -57,7 +58,7 @@ impl ServerLine {
         let Some((host, port)) = &self.config.client_address else {
             return Ok(None);
         };
-        let address = resolve_host(host).map(|ip| (ip, *port)).ok_or_else(|| {
+        let address = resolve_host(host, *port).ok_or_else(|| {
             ConfigError::Invalid(format!(
                 "line {}: {}: failed to resolve client address {}; specify a local address or only \
                  the port",
@@ -66,7 +67,7 @@ impl ServerLine {
                 join_host(host, *port)
             ))
         });
-        address.map(|address| Some(address.into()))
+        address.map(Some)
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! [`zk_proto::properties`] parses the syntax of a `zoo.cfg`, and [`zoo_cfg`] interprets its keys.
 
+mod address;
 mod diagnostics;
 mod ensemble;
 mod http;
@@ -23,12 +24,12 @@ use std::time::Duration;
 
 use zk_proto::frame::DEFAULT_MAX_FRAME_BYTES;
 
+pub(crate) use address::{resolve_host, with_port, without_redundant_zone};
 pub use ensemble::EnsembleConfig;
 pub use http::HttpConfig;
 pub(crate) use members::{UNLISTED_KEY, version_of};
 pub(crate) use security::JAAS_KEY;
 pub use security::{AccessPolicy, QuorumSecurity, SecurityConfig, TlsMode};
-pub(crate) use value::resolve_host;
 pub(crate) use word::Word;
 
 use crate::Secret;

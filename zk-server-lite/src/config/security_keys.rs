@@ -1,6 +1,6 @@
 //! Parsing of the security keys in `zoo.cfg`, and of the JAAS file.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use zk_auth::Secret;
@@ -9,6 +9,7 @@ use zk_auth::sasl::Users;
 use zk_auth::tls::ClientAuth;
 use zk_proto::properties::Property;
 
+use super::address::with_port;
 use super::diagnostics::{ConfigError, ConfigWarning};
 use super::security::{JAAS_KEY, SecurityConfig, TlsMode};
 use super::tls_keys::{TlsKeys, refuse_revocation};
@@ -25,7 +26,7 @@ const SERVER_REQUIRE_SASL: &str = "quorum.auth.serverRequireSasl";
 pub(super) struct SecurityKeys {
     config: SecurityConfig,
     secure_port: Option<u16>,
-    secure_ip: Option<IpAddr>,
+    secure_host: Option<SocketAddr>,
     client_tls: TlsKeys,
     quorum_tls: TlsKeys,
     quorum_unification: bool,
@@ -50,7 +51,7 @@ impl SecurityKeys {
         let (access, quorum) = (&mut config.access, &mut config.quorum);
         match key {
             "secureClientPort" => self.secure_port = Some(value.number("a port from 0 to 65535")?),
-            "secureClientPortAddress" => self.secure_ip = Some(resolve(&value)?),
+            "secureClientPortAddress" => self.secure_host = Some(resolve(&value)?),
             "client.portUnification" if value.boolean()? => config.client_tls = TlsMode::Optional,
             "client.portUnification" => {}
             "client.certReload" => self.client_tls.settings.reload = value.boolean()?,
@@ -124,8 +125,10 @@ impl SecurityKeys {
         errors: &mut Vec<ConfigError>,
         warnings: &mut Vec<ConfigWarning>,
     ) {
-        let ip = self.secure_ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
-        let secure_address = self.secure_port.map(|port| SocketAddr::new(ip, port));
+        let host = self
+            .secure_host
+            .unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into());
+        let secure_address = self.secure_port.map(|port| with_port(host, port));
         let config = &mut self.config;
         match server.client_address {
             None if secure_address.is_some() => {
@@ -144,7 +147,7 @@ impl SecurityKeys {
 
         let is_member = server.ensemble.is_some();
         let results = [
-            (self.secure_ip.is_some() && self.secure_port.is_none()).then(|| {
+            (self.secure_host.is_some() && self.secure_port.is_none()).then(|| {
                 self.config
                     .blame("secureClientPortAddress", "secureClientPort is not set")
             }),

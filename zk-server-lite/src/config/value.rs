@@ -2,13 +2,13 @@
 //!
 //! Whitespace is trimmed in the same way as in Apache ZooKeeper. Errors include the line number.
 
-use std::net::{IpAddr, ToSocketAddrs};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use super::Whitelist;
 use super::diagnostics::ConfigError;
+use super::{Whitelist, resolve_host};
 use crate::config::Word;
 use zk_proto::properties::Property;
 
@@ -146,18 +146,11 @@ pub(super) fn unknown_words(allowed: &Whitelist) -> impl Iterator<Item = String>
     words.into_iter().filter(move |word| !is_known(word))
 }
 
-/// Resolves a host name or IP address, which may be enclosed in brackets.
-pub(super) fn resolve(value: &Value<'_>) -> Result<IpAddr, ConfigError> {
-    resolve_host(&value.0.value).ok_or_else(|| {
+/// Resolves a host name or IP address, which may be enclosed in brackets. The port is 0.
+pub(super) fn resolve(value: &Value<'_>) -> Result<SocketAddr, ConfigError> {
+    resolve_host(&value.0.value, 0).ok_or_else(|| {
         value.invalid("a local IP address, or a host name that resolves to a local address")
     })
-}
-
-/// Resolves a host like [`resolve`], but returns `None` on failure.
-pub(crate) fn resolve_host(host: &str) -> Option<IpAddr> {
-    let host = host.trim().trim_start_matches('[').trim_end_matches(']');
-    let mut addresses = (host, 0).to_socket_addrs().ok()?;
-    addresses.next().map(|address| address.ip())
 }
 
 pub(super) fn list(text: &str) -> Vec<String> {

@@ -12,10 +12,11 @@
 //! * An access restriction that this server cannot enforce.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
+use super::address::with_port;
 use super::ensemble::EnsembleSettings;
 use super::http::HttpKeys;
 use super::key::{strip_byte_order_mark, strip_jvm_prefix};
@@ -181,7 +182,7 @@ const UPGRADING_KEY: &str = "localSessionsUpgradingEnabled";
 struct ConfigBuilder {
     config: ServerConfig,
     port: Option<u16>,
-    address: Option<IpAddr>,
+    address: Option<SocketAddr>,
     security: SecurityKeys,
     http: HttpKeys,
     /// The lines that enable read-only mode or local sessions.
@@ -391,10 +392,10 @@ impl ConfigBuilder {
             })
         };
         let config = &mut self.config;
-        let wildcard = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+        let wildcard = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
         let configured = self
             .port
-            .map(|port| SocketAddr::new(self.address.unwrap_or(wildcard), port));
+            .map(|port| with_port(self.address.unwrap_or(wildcard), port));
         let has_port_error = has_invalid_value(
             errors,
             &["clientPort", "clientPortAddress", "secureClientPort"],

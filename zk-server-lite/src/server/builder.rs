@@ -9,7 +9,7 @@ use super::launch::{ClientCredentials, Launch};
 use super::member::{check_addresses, tcp_peer};
 use super::{StartError, ZkServer};
 use crate::Secret;
-use crate::config::{ServerConfig, Whitelist};
+use crate::config::{ServerConfig, Whitelist, with_port};
 use crate::net::client::accept;
 use crate::net::client::auth::Authenticator;
 use crate::server::runtime::clock::TimeSource;
@@ -286,7 +286,7 @@ impl ZkServerBuilder {
             check_addresses(ensemble);
         }
         if let Some(address) = self.config.client_address
-            && let Err(error) = std::net::UdpSocket::bind((address.ip(), 0))
+            && let Err(error) = std::net::UdpSocket::bind(with_port(address, 0))
         {
             tracing::warn!(%error, "the client address {address} does not belong to this host");
         }

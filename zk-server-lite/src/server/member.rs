@@ -9,7 +9,7 @@ use zk_auth::tls::ClientAuth;
 use zk_zab::Timeouts;
 
 use super::StartError;
-use crate::config::{EnsembleConfig, ServerConfig, TlsMode};
+use crate::config::{EnsembleConfig, ServerConfig, TlsMode, without_redundant_zone};
 use crate::net::quorum::{PeerAuth, TcpTransport, TransportConfig, shared_settings};
 use crate::server::runtime::quorum_peer::QuorumPeer;
 
@@ -107,7 +107,7 @@ pub(super) fn check_addresses(config: &EnsembleConfig) {
     let (mut own_loopback, mut has_remote_peer) = (None, false);
     for member in config.membership.members() {
         let (id, host) = (member.id, &*member.host);
-        let ips: Vec<IpAddr> = match (host, 0).to_socket_addrs() {
+        let ips: Vec<IpAddr> = match (without_redundant_zone(host), 0).to_socket_addrs() {
             Ok(addresses) => addresses.map(|address| address.ip()).collect(),
             Err(error) => {
                 tracing::warn!(%error, "the host {host} of server.{id} does not resolve yet");

@@ -259,7 +259,9 @@ async fn serve(arguments: &Arguments, config: ServerConfig) -> Result<ExitCode, 
     sys::log_limits();
     // Show the configured IP, because the server reports a wildcard as the loopback address.
     let bound = |configured: Option<SocketAddr>, actual: Option<SocketAddr>| {
-        Some(SocketAddr::new(configured?.ip(), actual?.port()).to_string())
+        let mut address = configured?;
+        address.set_port(actual?.port());
+        Some(address.to_string())
     };
     let address = bound(config.client_address, server.addr()).unwrap_or_default();
     tracing::info!(%address, "listening on the client port");

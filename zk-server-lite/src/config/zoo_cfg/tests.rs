@@ -723,3 +723,23 @@ fn errors_and_warnings_do_not_leak_passwords() {
         Some(&ConfigWarning::new(4, "ignored: expected KEY=VALUE"))
     );
 }
+
+/// Interface 1 is `lo` on Linux.
+#[cfg(target_os = "linux")]
+#[test]
+fn listen_addresses_accept_an_ipv6_zone() {
+    for (host, expected) in [
+        ("::1%lo", "[::1]"),
+        ("[0:0:0:0:0:0:0:1%lo]", "[::1]"),
+        ("fe80::1%lo", "[fe80::1%1]"),
+    ] {
+        let lines = format!(
+            "clientPortAddress={host}\nadmin.enableServer=true\nadmin.serverAddress={host}"
+        );
+        let (config, _) = parse_with_base(&lines).unwrap();
+        let client = config.client_address.unwrap();
+        assert_eq!(client.to_string(), format!("{expected}:2181"));
+        let admin = config.http.admin_address.unwrap();
+        assert_eq!(admin.to_string(), format!("{expected}:8080"));
+    }
+}

@@ -10,7 +10,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
 
-use crate::config::EnsembleConfig;
+use crate::config::{EnsembleConfig, without_redundant_zone};
 
 /// Idle time before the OS starts sending TCP keepalive probes.
 const KEEPALIVE_IDLE_TIME: Duration = Duration::from_secs(30);
@@ -201,7 +201,7 @@ pub(super) fn configure_stream(stream: TcpStream) -> io::Result<TcpStream> {
 
 /// Looks `host` up on a blocking thread. Nothing is cached, so a member that moves is found again.
 pub(super) async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
-    let resolved = tokio::net::lookup_host((host, port)).await;
+    let resolved = tokio::net::lookup_host((without_redundant_zone(host), port)).await;
     let resolved = resolved.map_err(|error| io::Error::new(io::ErrorKind::NotFound, error))?;
     Ok(sort_ipv4_first(resolved.collect()))
 }

@@ -47,6 +47,10 @@ impl PeerTls {
         stream: TcpStream,
         host: &str,
     ) -> io::Result<Box<dyn Duplex>> {
+        // A certificate lists an IPv6 address without its zone.
+        let host = host
+            .split_once('%')
+            .map_or(host, |(address, _zone)| address);
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
         match self.connector.connect(name, stream).await {
             Ok(stream) => Ok(Box::new(stream)),

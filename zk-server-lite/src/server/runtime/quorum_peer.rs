@@ -1,6 +1,5 @@
 //! A member's place in its ensemble, and the dispatch of the engine's network commands.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tokio::runtime::{Handle, Runtime};
@@ -139,8 +138,8 @@ impl QuorumIo {
         };
         let inbox = Arc::clone(&self.inbox);
         // The lookup can block, and the caller holds the engine lock.
-        let lookup = std::thread::Builder::new().spawn(move || match resolve_host(&host) {
-            Some(ip) => inbox.push(Incoming::ClientAddress(SocketAddr::new(ip, port))),
+        let lookup = std::thread::Builder::new().spawn(move || match resolve_host(&host, port) {
+            Some(address) => inbox.push(Incoming::ClientAddress(address)),
             None => tracing::error!(host, "the new client host does not resolve"),
         });
         if let Err(error) = lookup {
