@@ -185,18 +185,44 @@ fn is_idle(world: &World) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use testkit::log::{Level, LogCapture};
+
     use super::*;
+
+    const PROMOTION: RoleChange = RoleChange {
+        follower: NewRole::Voter,
+        leader: NewRole::Voter,
+        observer: NewRole::Voter,
+        joiner: NewRole::Unlisted,
+    };
+
+    #[test]
+    fn candidate_logs_the_servers_that_its_pending_configuration_needs() {
+        let (log, _guard) = LogCapture::start(Level::WARN);
+        let mut scenario = Scenario::with_layout(&mut Rng::with_seed(0), LAYOUT, true);
+        wait_all_serving(&mut scenario).unwrap();
+        scenario.world.crash(OBSERVER, CrashMode::KeepAll);
+        assert!(PROMOTION.submit(&mut scenario));
+        let world = &mut scenario.world;
+        while (world.membership(FOLLOWER)).is_some_and(|known| known.pending.is_none()) {
+            assert!(world.step(), "members always have a timer");
+        }
+        world.crash(LEADER, CrashMode::KeepAll);
+
+        scenario.run_for(Duration::from_secs(20)).unwrap();
+        let lines = log.lines_with("waiting for the pending configuration");
+        assert_eq!(lines.len(), 1, "{}", log.text());
+        assert!(lines[0].contains("start the servers [3, 4]"), "{lines:?}");
+
+        // Following that advice, even in part, is enough.
+        scenario.world.configure(LEADER, None);
+        scenario.finish().unwrap();
+    }
 
     #[test]
     fn promotion_of_an_observer_completes_without_the_old_leader() {
-        let change = RoleChange {
-            follower: NewRole::Voter,
-            leader: NewRole::Voter,
-            observer: NewRole::Voter,
-            joiner: NewRole::Unlisted,
-        };
         // By this step, both followers have logged the proposal.
-        let outcome = change.run(0, 8, false);
+        let outcome = PROMOTION.run(0, 8, false);
         assert_eq!(outcome, Ok(Outcome::Interrupted));
     }
 }

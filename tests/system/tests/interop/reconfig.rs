@@ -4,6 +4,7 @@ use system::mixed::Kind::{self, Apache, Process};
 use system::reconfig::DynamicEnsemble;
 use testkit::apache::Distribution;
 use testkit::dump::SUPER_PASSWORD;
+use testkit::wait::{WAIT_TIMEOUT, eventually};
 use zk_client::{Client, ErrorCode};
 
 use crate::credentials::Credentials;
@@ -95,4 +96,46 @@ async fn check_validation(kind: Kind) {
 #[ignore = "needs Apache ZooKeeper"]
 async fn both_servers_accept_and_reject_the_same_reconfigs() {
     tokio::join!(check_validation(Apache), check_validation(Process));
+}
+
+/// Member 2 has proposed to promote member 3, and has died. Only the two followers know of that.
+async fn check_interrupted_promotion(voter: Kind, observer: Kind) {
+    let apache = Distribution::from_env().unwrap();
+    let kinds = [voter, voter, Process, observer];
+    let mut dynamic = DynamicEnsemble::start("", Some(&apache), &kinds, 3).await;
+    dynamic.start_joiners(&[3]).await;
+    dynamic.change(&[3], "observer", &[]).await;
+    let config = dynamic.client.get_config().await.unwrap();
+    let config = String::from_utf8_lossy(&config.data).into_owned();
+    let (lines, version) = config.rsplit_once("version=").unwrap();
+    let version = i64::from_str_radix(version, 16).unwrap() + 1;
+    let lines = lines.replace(":observer", ":participant");
+
+    let ensemble = &mut dynamic.ensemble;
+    for member in 0..kinds.len() {
+        ensemble.kill(member).await;
+    }
+    for member in [0, 1] {
+        let data_dir = ensemble.data_dir(member);
+        let file = data_dir.with_file_name("zoo.cfg.dynamic.next");
+        std::fs::write(file, format!("{lines}version={version:x}")).unwrap();
+    }
+    for member in [3, 0, 1] {
+        ensemble.start_member(member, kinds[member]).await;
+    }
+    eventually("the observer is promoted", 4 * WAIT_TIMEOUT, async || {
+        let mode = ensemble.mode(3).await;
+        mode.filter(|mode| mode == "follower" || mode == "leader")
+    })
+    .await;
+    ensemble.wait_all_serving().await;
+}
+
+#[tokio::test]
+#[ignore = "needs Apache ZooKeeper"]
+async fn interrupted_promotion_completes_with_either_server() {
+    tokio::join!(
+        check_interrupted_promotion(Process, Apache),
+        check_interrupted_promotion(Apache, Process),
+    );
 }
