@@ -115,7 +115,7 @@ impl PortKeys {
             warnings.extend(lines.map(|line| ConfigWarning::no_effect(line, reason_if_closed)));
             return None;
         }
-        let host = self.host.unwrap_or((Ipv4Addr::LOCALHOST, 0).into());
+        let host = self.host.unwrap_or_else(|| (Ipv4Addr::LOCALHOST, 0).into());
         Some(with_port(host, self.port.unwrap_or(default_port)))
     }
 }

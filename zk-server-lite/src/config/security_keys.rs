@@ -127,7 +127,7 @@ impl SecurityKeys {
     ) {
         let host = self
             .secure_host
-            .unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into());
+            .unwrap_or_else(|| (Ipv4Addr::UNSPECIFIED, 0).into());
         let secure_address = self.secure_port.map(|port| with_port(host, port));
         let config = &mut self.config;
         match server.client_address {
