@@ -43,7 +43,7 @@ pub(super) struct Core {
     pub(super) quorum_failures: u32,
     /// How often this member has timed out waiting for LEADERINFO since it last had a leader (P11).
     pub(super) leader_info_timeouts: u32,
-    /// How many epochs this member has proposed since it was last part of a serving quorum (P13).
+    /// How many epochs this member has proposed since it last took part in a term that served (P13).
     pub(super) failed_terms: u32,
     pub(super) history: History,
     /// The zxid at which the on-disk log starts. The log contains every later transaction, and a

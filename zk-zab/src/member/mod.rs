@@ -106,6 +106,9 @@ use pending_learners::PendingLearners;
 pub use sync_stage::SyncStage;
 pub use timeouts::Timeouts;
 
+/// How long a term without a transaction has to serve, or it counts as failed (P13).
+const MIN_SERVING_TIME: Duration = Duration::from_secs(1);
+
 /// The ZAB state machine of one ensemble member.
 #[derive(Debug)]
 pub struct Member {
@@ -117,6 +120,8 @@ pub struct Member {
     held_learners: Vec<QuorumConnId>,
     /// When to send the next heartbeat to `held_learners`.
     next_heartbeat: Duration,
+    /// When the current role started to serve clients.
+    serving_since: Option<Duration>,
 }
 
 #[derive(Debug)]
@@ -203,6 +208,7 @@ impl Member {
             pending_learners: PendingLearners::default(),
             held_learners: Vec::new(),
             next_heartbeat: now,
+            serving_since: None,
         };
         member.election.repair_command = recovered.repair_command;
         member.core.publish_membership();
@@ -494,21 +500,21 @@ impl Member {
                 self.election.on_epoch_established(epoch);
                 self.core.quorum_failures = 0;
                 self.core.leader_info_timeouts = 0;
+                self.track_term(now, epoch);
             }
-            Role::Looking => {}
-        }
-        if self.is_in_serving_quorum() {
-            self.core.failed_terms = 0;
+            Role::Looking => self.serving_since = None,
         }
         self.check_invariants();
     }
 
-    /// Returns whether the current term has started to serve (P13).
-    fn is_in_serving_quorum(&self) -> bool {
-        match &self.phase {
-            Phase::Leading(leader) => leader.has_serving_quorum(),
-            Phase::Learning(learner) => learner.role() != Role::Looking,
-            Phase::Draining | Phase::Looking => false,
+    /// Resets the count of failed terms once the term of `epoch` has served (P13).
+    ///
+    /// UPTODATE alone shows too little, because the connection may be cut right after it.
+    fn track_term(&mut self, now: Duration, epoch: Epoch) {
+        let since = *self.serving_since.get_or_insert(now);
+        let has_committed = self.core.last_applied > epoch.zxid(0);
+        if has_committed || now.saturating_sub(since) >= MIN_SERVING_TIME {
+            self.core.failed_terms = 0;
         }
     }
 

@@ -9,7 +9,7 @@ use zk_proto::Zxid;
 use zk_proto::quorum::{LearnerInfo, PacketKind, PeerState, QuorumMessage, QuorumPacket, ServerId};
 use zk_zab::{EndReason, QuorumConnId, Role, Timeouts};
 
-use crate::harness::{Harness, TIMEOUTS, proposal, recovered, zxid};
+use crate::harness::{Harness, TIMEOUTS, proposal, recovered, txn, zxid};
 use crate::leader_rules::{join, leader, propose};
 use crate::learner_rules::{ZK_ZAB_EXTENSION, follower};
 
@@ -395,7 +395,7 @@ fn sync_follower(harness: &mut Harness, conn_id: QuorumConnId, epoch: u32) {
 
 #[test]
 fn p13_leader_waits_after_three_failed_terms_until_one_serves() {
-    // The connection drops either after LEADERINFO, or before the follower receives UPTODATE.
+    // The connection drops either after LEADERINFO, or just after UPTODATE.
     for is_synced in [false, true] {
         let mut harness = Harness::looking(recovered(1..4));
         let mut waits = Vec::new();
@@ -405,13 +405,28 @@ fn p13_leader_waits_after_three_failed_terms_until_one_serves() {
             let serves = epoch == 6;
             if is_synced || serves {
                 sync_follower(&mut harness, conn_id, epoch);
+                harness.recv_on(conn_id, pong());
             }
             if serves {
-                harness.recv_on(conn_id, pong());
+                harness.run_ms(1000);
             }
             end_term(&mut harness, conn_id);
         }
         assert_eq!(waits, [0, 0, 0, 3000, 3000, 0, 0], "{is_synced}");
+    }
+}
+
+#[test]
+fn p13_short_term_that_commits_a_transaction_has_not_failed() {
+    let mut harness = Harness::looking(recovered(1..4));
+    for epoch in 2..9 {
+        let (conn_id, millis) = start_term(&mut harness);
+        assert_eq!(millis, 0, "epoch {epoch}");
+        sync_follower(&mut harness, conn_id, epoch);
+        assert!(harness.member.propose(txn(epoch, 1)));
+        harness.drain_outputs();
+        harness.ack(conn_id, epoch, 1);
+        end_term(&mut harness, conn_id);
     }
 }
 

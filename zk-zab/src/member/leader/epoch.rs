@@ -29,9 +29,10 @@ impl Leader {
         tracing::warn!(
             sid = core.my_id.0,
             epoch = core.disk.durable().accepted_epoch.0,
+            zxid = %core.history.last_zxid(),
             "the last {} terms of this leader failed before they served, so it waits {backoff:?} \
              before it starts the next; check the followers' logs and their connections to its \
-             quorum port. {} failed terms in a row end all sessions",
+             quorum port. All sessions end if the epoch gets {} past the last zxid's",
             core.failed_terms,
             Epoch::ROLLBACK_SKIP
         );

@@ -124,11 +124,6 @@ impl Leader {
             .map_or(self.next_ping, |until| until.min(self.next_ping))
     }
 
-    /// Returns whether a quorum has replied to a PING, which a follower does only while it serves.
-    pub(super) fn has_serving_quorum(&self) -> bool {
-        self.confirmed_round > 0
-    }
-
     pub(super) fn close(self, core: &mut Core) {
         core.next_leader = self.successor.filter(|id| *id != core.my_id);
         if self.activation.is_some() {
