@@ -27,21 +27,27 @@ const OVERLAPPING_FILES: usize = 3;
 pub(crate) struct SeenTxns {
     /// The zxids and checksums of the latest transactions.
     latest: VecDeque<(Zxid, u32)>,
-    /// The zxid of the last entry that was read, even if it was skipped.
-    last_read: Option<Zxid>,
-    /// The epochs in which the log has repeated an entry.
-    repeated_epochs: BTreeSet<u32>,
+    /// The highest zxid that was read, even if its entry was skipped.
+    highest_read: Option<Zxid>,
+    /// The epoch of the current file's first entry, if that entry is a repeat.
+    repeated_epoch: Option<u32>,
+    /// The epochs that a file has left after it started with a repeat of theirs.
+    abandoned_epochs: BTreeSet<u32>,
 }
 
 impl SeenTxns {
     /// Records that `entry` was read. Call this first, for every entry.
     pub(crate) fn on_read(&mut self, entry: &LogEntry) {
         let epoch = entry.zxid.epoch();
-        let previous = self.last_read.replace(entry.zxid);
-        let goes_back = previous.is_some_and(|last| last.epoch() == epoch && entry.zxid <= last);
-        if (goes_back && !is_error(&entry.payload)) || self.contains(entry) {
-            self.repeated_epochs.insert(epoch);
+        if is_first_in_file(entry) {
+            let covers = |highest: Zxid| highest.epoch() == epoch && entry.zxid <= highest;
+            let is_repeat = self.highest_read.is_some_and(covers) && !is_error(&entry.payload);
+            self.repeated_epoch = is_repeat.then_some(epoch);
         }
+        if let Some(left) = self.repeated_epoch.take_if(|repeated| *repeated < epoch) {
+            self.abandoned_epochs.insert(left);
+        }
+        self.highest_read = self.highest_read.max(Some(entry.zxid));
     }
 
     /// Records a new transaction.
@@ -57,16 +63,8 @@ impl SeenTxns {
     }
 
     fn checksum(&self, zxid: Zxid) -> Option<u32> {
-        // Nearly every entry is new, so avoid the search.
-        if Some(zxid) > self.last_zxid() {
-            return None;
-        }
         let found = self.latest.binary_search_by_key(&zxid, |(seen, _)| *seen);
         found.ok().map(|index| self.latest[index].1)
-    }
-
-    fn contains(&self, entry: &LogEntry) -> bool {
-        self.checksum(entry.zxid) == Some(entry.checksum)
     }
 
     /// Returns whether the log has continued into a later epoch without `zxid`.
@@ -78,13 +76,18 @@ impl SeenTxns {
     /// Returns whether `entry`, whose zxid is not the highest so far, is one that Apache ZooKeeper
     /// logs out of order (disk-formats, 2).
     pub(crate) fn is_repeat(&self, entry: &LogEntry) -> bool {
+        let is_exact = self.checksum(entry.zxid) == Some(entry.checksum);
         let is_error_after_last = Some(entry.zxid) == self.last_zxid() && is_error(&entry.payload);
         // A file that starts with a repeat sorts before files that were written earlier. What it
-        // has skipped was never committed. Without a repeat, nothing explains that order.
+        // has skipped was never committed. Nothing else explains that order.
         let is_uncommitted =
-            self.has_skipped(entry.zxid) && self.repeated_epochs.contains(&entry.zxid.epoch());
-        self.contains(entry) || is_error_after_last || is_uncommitted
+            self.has_skipped(entry.zxid) && self.abandoned_epochs.contains(&entry.zxid.epoch());
+        is_exact || is_error_after_last || is_uncommitted
     }
+}
+
+fn is_first_in_file(entry: &LogEntry) -> bool {
+    entry.offset == FileHeader::LENGTH as u64
 }
 
 /// Fails if `entry` starts the log that is named after `name`, but belongs to a later epoch than
@@ -95,9 +98,8 @@ pub(crate) fn check_log_name(
     next_name: Option<Zxid>,
 ) -> Result<(), Corruption> {
     let found = entry.zxid;
-    let is_first = entry.offset == FileHeader::LENGTH as u64;
     let is_earlier = |other: Zxid| other.epoch() < found.epoch();
-    if is_first && is_earlier(name) && next_name.is_some_and(is_earlier) {
+    if is_first_in_file(entry) && is_earlier(name) && next_name.is_some_and(is_earlier) {
         return Err(Corruption::MisnamedLog { found });
     }
     Ok(())

@@ -533,13 +533,17 @@ fn misnamed_log_after_the_snapshot_is_refused() {
     assert_eq!(serves(&disk, true), Some(Zxid::new(1, 7)));
 }
 
-/// No entry is repeated here, unlike in `history_may_end_in_a_file_that_does_not_sort_last`.
+/// Unlike in `history_may_end_in_a_file_that_does_not_sort_last`, the file with 2:1 does not start
+/// with a repeat. Repeats elsewhere explain nothing.
 #[test]
 fn later_epoch_in_an_old_log_does_not_hide_the_transactions_after_it() {
     for logs in [
         &[&[1, 2, 3, 21][..], &[4, 5], &[6, 7]][..],
         &[&[1, 2, 21, 3], &[4, 5]],
         &[&[1, 2, 21, 3, 4]],
+        &[&[1, 2, 3, 21], &[3, 4, 5]],
+        &[&[1, 2, 3, 2, 21], &[4, 5]],
+        &[&[1, 2], &[2, 3], &[4, 21], &[5, 6]],
     ] {
         for snapshot in ["0", "100000002"] {
             let disk = apache_member(logs);
