@@ -52,7 +52,10 @@ pub enum InvalidConfig {
     #[error("line {0} is not a valid server.N, group.N, weight.N or version line")]
     Malformed(usize),
     /// This server is a voter outside all groups, is in several groups, or is not a member.
-    #[error("server.{0} must have a server.N line and belong to exactly one group")]
+    #[error(
+        "the group.N lines must list each participant exactly once, and only servers that have a \
+         server.N line; check server.{0}"
+    )]
     Groups(ServerId),
     /// There is no participant with a nonzero weight.
     #[error("no member is a participant with a nonzero weight, so no leader can be elected")]

@@ -287,11 +287,7 @@ fn invalid_ensemble_config_is_rejected_with_reason() {
             "server.01=c:1:2",
             "server.01 has the same server id as server.1",
         ),
-        (
-            "1",
-            "group.1=1",
-            "server.2 must have a server.N line and belong",
-        ),
+        ("1", "group.1=1", "check server.2"),
         (
             "1",
             "server.9=zk9:1:2:observer\ngroup.1=1:2:9\nweight.9=5",

@@ -242,7 +242,12 @@ impl Poller<'_> {
                     *self.shared.client_address.lock() = Some(bound);
                     return self.listeners.insert(index, (listener, tls_mode));
                 }
-                Err(error) => tracing::error!(%address, %error, "failed to listen for clients"),
+                Err(error) => tracing::error!(
+                    %address,
+                    %error,
+                    "failed to listen for clients; this server stays on {old} if it can. Correct \
+                     its server.N line with another reconfiguration before you restart it"
+                ),
             }
         }
         self.shared
