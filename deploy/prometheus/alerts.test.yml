@@ -322,3 +322,21 @@ tests:
               summary: A partition has no owner, or keeps failing; run `zk explain` on the group's path.
           - exp_labels: {path: /bad-task, severity: warning}
             exp_annotations: *unowned
+
+  - name: PartitionMemberCrashLooping
+    interval: 1m
+    input_series:
+      - {series: 'zk_recipes_partition_crash_loops{instance="a", path="/bad"}', values: 0x10 1x10}
+      - {series: 'zk_recipes_partition_crash_loops{instance="a", path="/bad-coordinator"}', values: 1x17 0x2}
+      - {series: 'zk_recipes_partition_crash_loops{instance="b", path="/bad-coordinator"}', values: 0x20}
+      - {series: 'zk_recipes_partition_crash_loops{instance="a", path="/fixed"}', values: 1x10 0x10}
+      - {series: 'zk_recipes_partition_crash_loops{instance="a", path="/good"}', values: 0x20}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: PartitionMemberCrashLooping
+        exp_alerts:
+          - exp_labels: {path: /bad, severity: warning}
+            exp_annotations: &crashing
+              summary: A member keeps crashing; run `zk explain` on the group's path to see its partitions.
+          - exp_labels: {path: /bad-coordinator, severity: warning}
+            exp_annotations: *crashing

@@ -158,3 +158,10 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A partition has no owner, or keeps failing; run `zk explain` on the group's path.
+
+      - alert: PartitionMemberCrashLooping
+        # The window bridges a change of coordinator, and a coordinator that is itself crashing.
+        expr: max by (job, path) (max_over_time(zk_recipes_partition_crash_loops[5m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A member keeps crashing; run `zk explain` on the group's path to see its partitions.

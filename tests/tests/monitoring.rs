@@ -301,6 +301,7 @@ async fn partitions_report_their_tasks_without_a_series_each() {
     assert_eq!(value("partitions_owned"), 3.0);
     assert_eq!(value("partitions_expected"), 3.0);
     assert_eq!(value("partitions_failing"), 0.0);
+    assert_eq!(value("partition_crash_loops"), 0.0);
     assert_eq!(value("partition_moves_total"), 3.0);
     assert_eq!(metrics.series("zk_recipes_leader{").len(), 2);
     member.unwrap().shutdown().await.unwrap();
@@ -309,6 +310,33 @@ async fn partitions_report_their_tasks_without_a_series_each() {
     let series = "zk_recipes_partition_task_seconds{path=/group,result=released}";
     assert_eq!(metrics.samples(series).len(), 3);
     assert_span(&log, "zk_partition", &["path=/group", "released"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn coordinator_counts_the_members_in_a_crash_loop() {
+    let metrics = MetricsCapture::default();
+    let _recorder = metrics.install();
+    let crash_loops = || metrics.value("zk_recipes_partition_crash_loops{path=/group}");
+    let (server, client) = start().await;
+    let join = |client: &Client, id: &str| {
+        let builder = Partitioner::builder(client, "/group", ["a", "b"]).id(id);
+        builder
+            .start(|_| std::future::pending::<io::Result<()>>())
+            .unwrap()
+    };
+    let _coordinator = join(&client, "healthy");
+    for expected in [0.0, 0.0, 1.0] {
+        sleep(SECOND).await;
+        let client = server.client(30 * SECOND).await;
+        let _member = join(&client, "crashing");
+        sleep(3 * SECOND).await;
+        assert_eq!(crash_loops(), expected);
+        // The member has no chance to record a shutdown.
+        client.close().await.unwrap();
+    }
+    let _fixed = join(&client, "crashing");
+    sleep(300 * SECOND).await;
+    assert_eq!(crash_loops(), 0.0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -205,3 +205,26 @@ async fn duplicate_ids_and_a_stopped_group_are_explained() {
         explain().starts_with("/group: partitioned group, no members, 2 unowned\n")
     });
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn crash_loop_is_explained_with_the_members_partitions() {
+    let fixture = Fixture::start();
+    let join = async || {
+        let client = fixture.client().await;
+        let builder = Partitioner::builder(&client, "/group", ["a", "b"]).id("web");
+        let member = builder.start(|_| pending::<Result<(), String>>()).unwrap();
+        member.wait_joined().await.unwrap();
+        (client, member)
+    };
+    for _ in 0..2 {
+        let (client, _member) = join().await;
+        // The member has no chance to record a shutdown.
+        client.close().await.unwrap();
+    }
+    let _member = join().await;
+    wait_until("the crash loop", || {
+        fixture
+            .run_ok("explain /group")
+            .contains("in a crash loop: web\n  held up by a crash loop: a on web, b on web\n")
+    });
+}

@@ -15,8 +15,6 @@ pub(super) struct Member<'a> {
     pub(super) offered: &'a Names,
     /// The partitions that are assigned to it now.
     pub(super) assigned: &'a Names,
-    /// Whether it keeps its partitions, and gains only those that no other member can run.
-    pub(super) is_frozen: bool,
 }
 
 /// Returns each member's new share of the partitions that are not `placed` elsewhere.
@@ -41,7 +39,7 @@ pub(super) fn balance<'a>(
     let mut ties = fastrand::Rng::with_seed(0);
     for &name in offered.difference(&placed) {
         let able = (0..members.len()).filter(|&index| members[index].offered.contains(name));
-        let rank = |&it: &usize| (members[it].is_frozen, shares[it].len(), ties.u32(..));
+        let rank = |&index: &usize| (shares[index].len(), ties.u32(..));
         if let Some(smallest) = able.min_by_key(rank) {
             shares[smallest].push(name);
         }
@@ -66,9 +64,7 @@ pub(super) fn balance<'a>(
 
 /// Finds a partition to move from a large share to one that is smaller by at least two.
 fn next_move(members: &[Member<'_>], shares: &[Vec<&String>]) -> Option<(usize, usize, usize)> {
-    let mut by_size: Vec<_> = (0..members.len())
-        .filter(|&it| !members[it].is_frozen)
-        .collect();
+    let mut by_size: Vec<_> = (0..members.len()).collect();
     by_size.sort_by_key(|&index| shares[index].len());
     by_size.iter().rev().find_map(|&from| {
         let is_smaller = |to: &&usize| shares[**to].len() + 1 < shares[from].len();
@@ -89,11 +85,7 @@ mod tests {
 
     fn rebalance(members: &[(&Names, Names)]) -> Vec<Names> {
         let members = members.iter();
-        let members = members.map(|(offered, assigned)| Member {
-            offered,
-            assigned,
-            is_frozen: false,
-        });
+        let members = members.map(|(offered, assigned)| Member { offered, assigned });
         let shares = balance(&members.collect::<Vec<_>>(), BTreeSet::new()).into_iter();
         shares.map(|it| it.into_iter().cloned().collect()).collect()
     }

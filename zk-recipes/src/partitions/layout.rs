@@ -1,7 +1,6 @@
 //! The nodes of a partitioned group, and their encoding.
 
 use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -129,8 +128,6 @@ pub(super) struct Assignment {
     /// Whether the member and the group disagree about using a stored set.
     pub(super) has_wrong_source: bool,
     pub(super) crashes: Crashes,
-    /// The node name of the crashing member whose partitions are on trial here.
-    pub(super) stands_in_for: Option<String>,
     pub(super) partitions: Names,
     pub(super) loans: BTreeMap<String, Loan>,
 }
@@ -138,29 +135,22 @@ pub(super) struct Assignment {
 /// The crashes of a member since it last stayed up. See [`crash_loop`](super::crash_loop).
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Crashes {
-    /// The last incarnations, newest first, that have left without having shut down.
+    /// The last incarnations, newest first, that were replaced without having shut down.
     pub(super) incarnations: Vec<String>,
     /// When the current incarnation will have stayed up.
     pub(super) stable_at: u64,
-    /// How often the member has got a share back after a crash loop.
-    pub(super) relapses: u32,
-    /// When the crash loop starts, unless a replaced incarnation turns out to be alive.
-    pub(super) loop_starts: Option<u64>,
-    pub(super) crash_loop: Option<CrashLoop>,
+    pub(super) crash_loop: CrashLoop,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct CrashLoop {
-    /// The node name of the member that ran the last trial. Empty before the first.
-    pub(super) stand_in: String,
-    /// When another member takes the place of the stand-in, if that is absent.
-    pub(super) replace_at: Option<u64>,
-    pub(super) trial: Names,
-    pub(super) trial_ends: u64,
-    /// The partitions that have crashed the stand-in on their own.
-    pub(super) culprits: Names,
-    /// The range of the partitions that have last crashed it together. A list might not fit.
-    pub(super) suspects: Option<RangeInclusive<String>>,
+/// Whether a member is in a crash loop.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum CrashLoop {
+    #[default]
+    No,
+    /// From this time on, unless a replaced incarnation turns out to be alive.
+    StartsAt(u64),
+    Yes,
 }
 
 /// The record of a partition that has moved because it kept failing.

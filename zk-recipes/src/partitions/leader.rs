@@ -15,20 +15,22 @@ use zk_client::{Client, CreateMode};
 
 use super::balance::Names;
 use super::layout::{
-    Assignment, Live, Members, Paths, Report, Shares, decode, encode, member_id, parse_duplicate,
-    split_member,
+    Live, Members, Paths, Report, Shares, decode, encode, member_id, parse_duplicate, split_member,
 };
 use super::plan::{next_deadline, plan};
 use crate::cache::{CachedNode, CuratorCache};
 use crate::error::Error;
 use crate::guard::Guard;
-use crate::telemetry::{self, Level};
+use crate::telemetry;
+use crate::telemetry::partitions::GroupLevels;
 use crate::znode::{MAX_DATA_BYTES, child_path};
 
 /// The size at which a transaction is split. It is half of the server's default request limit.
 const MAX_BATCH_BYTES: usize = 512 * 1024;
 /// An allowance for the rest of a write, such as its ACL.
 const WRITE_OVERHEAD_BYTES: usize = 256;
+/// A share can have thousands of partitions. The status lists all of them.
+const MAX_LOGGED_NAMES: usize = 100;
 
 /// A change to a share's node.
 struct Write {
@@ -102,7 +104,7 @@ fn round(
     paths: &Paths,
     nodes: &Nodes,
     now: u64,
-    [expected, failing]: &mut [Level; 2],
+    levels: &mut GroupLevels,
 ) -> (Vec<Write>, Option<u64>) {
     let share =
         |node: &CachedNode| Some((node.name().to_owned(), parse(client, node, node.data())?));
@@ -144,16 +146,20 @@ fn round(
     });
     let members: Members<'_> = members.collect();
     let new = plan(&members, &old, set.as_ref(), now);
-    let assigned = new.values().map(|it| it.partitions.len()).sum();
-    expected.set(set.as_ref().map_or(assigned, Names::len) as u64);
-    let counts = members.values().map(|it| it.report.failing.len());
-    let counts = counts.chain(new.values().map(|it| it.suspects().len()));
-    failing.set(counts.sum::<usize>() as u64);
-    for (name, share) in &new {
-        if let Some(old) = old.get(name) {
-            log_crashes(paths, name, old, share);
-        }
-    }
+    let assigned = new.values().map(|share| share.partitions.len()).sum();
+    let expected = set.as_ref().map_or(assigned, Names::len);
+    let failing: usize = members
+        .values()
+        .map(|member| member.report.failing.len())
+        .sum();
+    let crash_loops = new
+        .values()
+        .filter(|share| share.is_in_crash_loop())
+        .count();
+    levels.expected.set(expected as u64);
+    levels.failing.set(failing as u64);
+    levels.crash_loops.set(crash_loops as u64);
+    log_crash_loops(paths, &old, &new);
 
     let versions = nodes.shares.iter().map(|it| (it.name(), it.stat().version));
     let versions: BTreeMap<_, _> = versions.collect();
@@ -173,33 +179,39 @@ fn round(
     (writes.collect(), next_deadline(&new, now))
 }
 
-fn log_crashes(paths: &Paths, name: &str, old: &Assignment, new: &Assignment) {
-    let (path, member) = (&paths.root, member_id(name));
-    let Some(crash_loop) = &new.crashes.crash_loop else {
-        if old.is_crashing() {
-            tracing::info!(%path, member, "a member is no longer in a crash loop");
+/// Logs the crash loops that start or end between the `old` and the `new` shares.
+fn log_crash_loops(paths: &Paths, old: &Shares, new: &Shares) {
+    let path = &paths.root;
+    for (name, old_share) in old {
+        let member = member_id(name);
+        let crashing = new.get(name).filter(|share| share.is_in_crash_loop());
+        match crashing {
+            Some(share) if !old_share.is_in_crash_loop() => tracing::warn!(
+                %path,
+                member,
+                partitions = abbreviate(&share.partitions),
+                "a member is in a crash loop; its partitions make little progress until it is \
+                 fixed or stopped"
+            ),
+            None if old_share.is_in_crash_loop() => {
+                tracing::info!(%path, member, "a member is no longer in a crash loop");
+            }
+            _ => {}
         }
-        return;
-    };
-    let stand_in = member_id(&crash_loop.stand_in);
-    let Some(before) = &old.crashes.crash_loop else {
-        return tracing::warn!(
-            %path, member, stand_in,
-            "a member is in a crash loop; its share moves until it stays up"
-        );
-    };
-    if crash_loop.suspects.is_some() && crash_loop.suspects != before.suspects {
-        tracing::warn!(
-            %path, member, stand_in, partitions = before.trial.len(),
-            "the stand-in for a crashing member went down too; once it stays up, it tries the \
-             partitions separately"
-        );
     }
-    for partition in crash_loop.culprits.difference(&before.culprits) {
-        tracing::warn!(
-            %path, member, stand_in, partition,
-            "a partition has crashed two members, so no other gets it; fix its task or remove it"
-        );
+}
+
+/// Formats `names` for a log line.
+pub(super) fn abbreviate(names: &Names) -> String {
+    let first: Vec<&str> = names
+        .iter()
+        .take(MAX_LOGGED_NAMES)
+        .map(String::as_str)
+        .collect();
+    let list = first.join(", ");
+    match names.len() - first.len() {
+        0 => list,
+        omitted => format!("{list} and {omitted} more"),
     }
 }
 

@@ -21,7 +21,7 @@ use super::health::{Failing, Health};
 use super::layout::{
     Assignment, Paths, Report, decode, duplicate_name, encode, is_anonymous, member_id,
 };
-use super::leader::lead;
+use super::leader::{abbreviate, lead};
 use super::partition::Partition;
 use crate::cache::{CacheChange, CuratorCache};
 use crate::error::{ElectionError, Error, ErrorKind, PartitionError};
@@ -126,7 +126,7 @@ impl Member {
             result
         };
         let leave = async {
-            // Without the record, this counts as one crash, which moves nothing.
+            // Without the record, this counts as one crash, which is not yet reported.
             if let Ok(Err(error)) =
                 timeout(RECORD_SHUTDOWN_TIMEOUT, self.record_shutdown(&share)).await
             {
@@ -144,15 +144,15 @@ impl Member {
 
     /// Tells the leader that this incarnation has not crashed.
     async fn record_shutdown(&self, cache: &CuratorCache) -> Result<(), Error> {
+        if is_anonymous(&self.name) {
+            return Ok(());
+        }
         let path = cache.path();
         if cache.get(path).is_none() {
             cache.sync().await?;
         }
         while let Some(node) = cache.get(path) {
             let mut share: Assignment = decode(path.as_str(), node.data())?;
-            if is_anonymous(&self.name) && share.stands_in_for.is_none() {
-                break;
-            }
             // The leader may have yet to see this incarnation replace the previous one.
             share.shut_down.retain(|it| *it == share.incarnation);
             share.shut_down.push(self.report.incarnation.clone());
@@ -185,7 +185,8 @@ impl Member {
     ) -> Error {
         // Dropping an entry stops its partition.
         let mut running = BTreeMap::new();
-        let (mut changes, mut was_crashing) = (share.changes(), false);
+        let mut changes = share.changes();
+        let mut was_in_crash_loop = false;
         loop {
             let change = tokio::select! {
                 biased;
@@ -212,13 +213,16 @@ impl Member {
                 Some(Err(_)) => continue,
                 _ => Assignment::default(),
             };
-            if !std::mem::replace(&mut was_crashing, share.is_crashing()) && was_crashing {
+            if share.is_in_crash_loop() && !was_in_crash_loop {
                 tracing::warn!(
-                    path = %self.paths.root, id = member_id(&self.name),
-                    "this member keeps restarting without a shutdown, so its share moves until it \
-                     stays up"
+                    path = %self.paths.root,
+                    id = member_id(&self.name),
+                    partitions = abbreviate(&share.partitions),
+                    "this member is in a crash loop; its partitions make little progress until it \
+                     is fixed or stopped"
                 );
             }
+            was_in_crash_loop = share.is_in_crash_loop();
             running.retain(|name, _| share.partitions.contains(name));
             self.tasks.lock().retain(|_, task| task.strong_count() > 0);
             for name in share.partitions {

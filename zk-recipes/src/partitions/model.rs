@@ -1,7 +1,7 @@
 //! Drives [`plan`] through random joins, crashes, bad deploys, set changes and deleted shares.
 //!
 //! After every round, exactly the partitions of the stored set are assigned, each to a member that
-//! is live or whose share says why it is not.
+//! is live or within its rebalance delay.
 
 use std::collections::BTreeMap;
 
@@ -87,19 +87,10 @@ impl Model {
         let mut homes: BTreeMap<_, _> = members.keys().map(|id| (*id, 0)).collect();
         for (name, id) in &after {
             let share = &self.shares[id];
-            assert!(
-                members.contains_key(&**id)
-                    || share.is_crashing()
-                    || share.left_at.unwrap() + DELAY_MS > self.now
-            );
+            assert!(members.contains_key(&**id) || share.left_at.unwrap() + DELAY_MS > self.now);
             let home = share.loans.get(name).map_or(id, |loan| &loan.home);
-            let lender = share.stands_in_for.as_ref();
-            let home = lender
-                .filter(|it| self.shares[*it].on_trial().any(|it| it == name))
-                .unwrap_or(home);
             homes.entry(home).and_modify(|count| *count += 1);
         }
-        homes.retain(|id, _| !self.shares[*id].is_crashing());
         let smallest = homes.values().min().unwrap_or(&0);
         assert!(homes.values().all(|it| it - smallest <= 1), "{homes:?}");
         after.retain(|name, id| before.get(name) != Some(id));
@@ -152,6 +143,12 @@ impl Model {
         }
         self.round();
         (crashes, moves)
+    }
+
+    fn crash_loops(&self) -> Vec<&str> {
+        let shares = self.shares.iter();
+        let crashing = shares.filter(|(_, share)| share.is_in_crash_loop());
+        crashing.map(|(id, _)| id.as_str()).collect()
     }
 
     fn is_healthy(&self) -> bool {
@@ -210,12 +207,6 @@ fn shares_stay_exclusive_and_even_and_recover_from_any_history() {
         // One working member is enough for every partition that can work.
         model.poison.clear();
         model.start("0", 0, false);
-        // Suspects wait for their member.
-        for (id, share) in model.shares.clone() {
-            if !share.suspects().is_empty() {
-                model.start(&id, 0, false);
-            }
-        }
         model.run_for(3 * HOUR_MS);
         // One that has just tried its home again may have to wait for its turn.
         let mut idle = model.set.clone();
@@ -272,101 +263,53 @@ fn backoff_ms(crashes: u32) -> u64 {
 }
 
 #[test]
-#[ignore = "slow: explores a model"]
-fn shares_of_crashing_members_move_without_bouncing_and_return() {
+fn crash_loop_is_reported_at_any_restart_delay_until_the_member_stays_up() {
     for downtime in [|_| 0, |_| 2 * SESSION_MS, backoff_ms] {
-        for broken in [&["0"][..], &["0", "1"]] {
-            let mut model = Model::new(4, 12);
-            let is_fatal = |id: &str, _: &Names| broken.contains(&id);
-            // The second one starts to crash while it stands in for the first.
-            model.run_with_crashes(SESSION_MS, downtime, |id, _| id == "0");
-            model.run_with_crashes(HOUR_MS / 6, downtime, is_fatal);
-            assert!(model.owners().values().all(|id| !broken.contains(&&**id)));
-            assert_eq!(model.run_with_crashes(HOUR_MS, downtime, is_fatal).1, 0);
-            model.run_for(HOUR_MS / 10);
-            assert!(model.is_healthy());
-        }
-    }
-}
-
-#[test]
-fn member_that_crashes_only_with_partitions_gets_them_ever_more_rarely() {
-    let mut model = Model::new(4, 12);
-    let is_fatal = |id: &str, names: &Names| id == "0" && !names.is_empty();
-    model.run_with_crashes(HOUR_MS, |_| 0, is_fatal);
-    assert_eq!(model.run_with_crashes(HOUR_MS, |_| 0, is_fatal).0["0"], 2);
-}
-
-#[test]
-#[ignore = "slow: explores a model"]
-fn partitions_that_crash_their_process_are_isolated_on_two_members() {
-    let mut rng = fastrand::Rng::with_seed(testkit::seed());
-    for downtime in [|_| 0, backoff_ms, |n| u64::from(n > 1) * 2 * SESSION_MS] {
-        let mut model = Model::new(rng.usize(2..6), rng.usize(5..40));
-        let count = rng.usize(1..3);
-        let fatal =
-            Names::from_iter(rng.choose_multiple(model.shares["1"].partitions.clone(), count));
-        let is_fatal = |_: &str, names: &Names| !names.is_disjoint(&fatal);
-        assert_eq!(
-            model
-                .run_with_crashes(2 * HOUR_MS, downtime, is_fatal)
-                .0
-                .len(),
-            2
-        );
-        assert_eq!(model.shares["1"].suspects(), fatal);
-        assert_eq!(model.shares["1"].partitions, fatal);
-
-        // They stay there if another member joins, or if their own is not restarted.
-        model.start("new", 0, false);
-        model.members.remove("1");
-        assert!(
-            model
-                .run_with_crashes(HOUR_MS / 2, downtime, is_fatal)
-                .0
-                .is_empty()
-        );
-        match rng.u8(..3) {
-            0 => model.start("1", 0, false),
-            1 => model.set = &model.set - &fatal,
-            _ => model.members.retain(|id, _| id == "new"),
-        }
-        model.run_for(HOUR_MS);
+        let mut model = Model::new(4, 12);
+        model.run_with_crashes(HOUR_MS / 2, downtime, |id, _| id == "0");
+        assert_eq!(model.crash_loops(), ["0"]);
+        assert_eq!(model.shares["0"].partitions.len(), 3);
+        assert!(model.run_for(HOUR_MS / 10).is_empty());
         assert!(model.is_healthy());
     }
 }
 
 #[test]
-fn unrelated_crash_of_the_stand_in_blames_no_partition() {
-    for partitions in [4, 20] {
-        let mut model = Model::new(4, partitions);
-        model.run_with_crashes(SESSION_MS, |_| 0, |id, _| id == "0");
-        model.start("1", 0, false);
-        model.round();
-        assert_eq!(model.shares["0"].suspects().len(), partitions / 4);
-        model.run_with_crashes(HOUR_MS / 2, |_| 0, |id, _| id == "0");
-        assert!(model.shares["0"].partitions.is_empty() && model.shares["0"].suspects().is_empty());
+fn crash_loop_with_quick_restarts_moves_nothing() {
+    let mut model = Model::new(4, 12);
+    let (_, moves) = model.run_with_crashes(HOUR_MS, |_| 0, |id, _| id == "0");
+    assert_eq!(moves, 0);
+}
+
+#[test]
+fn crash_loop_ends_with_a_shutdown_or_a_long_absence() {
+    for has_shut_down in [true, false] {
+        let mut model = Model::new(4, 12);
+        model.run_with_crashes(HOUR_MS / 10, |_| 0, |id, _| id == "0");
+        if has_shut_down {
+            let share = model.shares.get_mut("0").unwrap();
+            share.shut_down.push(share.incarnation.clone());
+        }
+        model.members.remove("0");
+        assert_eq!(model.round().len(), 3);
+        assert_eq!(model.crash_loops().is_empty(), has_shut_down);
+        model.run_for(HOUR_MS / 6);
+        assert!(model.is_healthy());
     }
 }
 
 #[test]
-fn suspects_move_on_if_the_stand_in_had_not_crashed_or_is_gone_for_good() {
-    for (fate, minutes) in [("session expiry", 1), ("new id", 2), ("dead host", 11)] {
-        let mut model = Model::new(4, 12);
-        model.run_with_crashes(SESSION_MS, |_| 0, |id, _| id == "0");
-        if fate == "new id" {
-            model.start("1", 0, false);
-            model.round();
-            let share = model.shares.get_mut("1").unwrap();
-            share.shut_down.push(share.incarnation.clone());
+fn expired_sessions_and_rare_crashes_are_not_a_crash_loop() {
+    let mut model = Model::new(4, 12);
+    for _ in 0..5 {
+        model.start("0", 0, false);
+        for _ in 0..3 {
+            model.run_for(SESSION_MS);
+            let member = model.members.remove_entry("0");
+            model.run_for(SESSION_MS);
+            assert!(model.crash_loops().is_empty());
+            model.members.extend(member);
         }
-        let stand_in = model.members.remove_entry("1");
-        model.run_for(SESSION_MS);
-        assert_eq!(model.shares["0"].suspects().len(), 3);
-        model
-            .members
-            .extend(stand_in.filter(|_| fate == "session expiry"));
-        model.run_with_crashes(minutes * 60_000, |_| 0, |id, _| id == "0");
-        assert!(model.shares["0"].partitions.is_empty(), "{fate}");
+        model.run_for(HOUR_MS / 10);
     }
 }

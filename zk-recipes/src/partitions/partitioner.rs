@@ -61,7 +61,7 @@ const MAX_ID_BYTES: usize = 256;
 /// * Shares differ by at most one. A join or leave moves as few partitions as that allows, and does
 ///   not interrupt the others.
 /// * A partition whose task keeps failing moves to another member, on top of that member's share.
-///   The share of a member in a [crash loop](super::MemberState::CrashLoop) moves too.
+/// * A member in a [crash loop](super::MemberState::CrashLoop) is reported, and keeps its share.
 ///
 /// The member continues until it is shut down or its client is closed, and rejoins after a session
 /// expiry. It reports failed tasks and refused requests to [`Client::background_errors`]. Dropping

@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::balance::{Member, Names, balance};
-use super::crash_loop::{review, run_trials};
 use super::layout::{Assignment, Crashes, Live, Loan, Members, Shares, encode, is_anonymous};
 
 /// How long a failing partition stays after its first move. This doubles with each move.
@@ -21,23 +20,14 @@ const FORGET_AFTER_MS: u64 = 20 * 60_000;
 /// Returns the shares that should replace `old`. `set` has the group's stored partitions, and
 /// `now` is the ensemble's time in milliseconds.
 pub(super) fn plan(members: &Members<'_>, old: &Shares, set: Option<&Names>, now: u64) -> Shares {
-    let mut shares = empty_shares(members, old, set.is_some(), now);
-    let old = &review(members, old, &mut shares, now);
-    // The remaining shares only record that their members have crashed.
-    let (mut shares, departed): (Shares, Shares) = shares
+    // The `departed` shares only record that their members may have crashed.
+    let (mut shares, departed): (Shares, Shares) = empty_shares(members, old, set.is_some(), now)
         .into_iter()
-        .partition(|(_, it)| it.is_crashing() || it.expires_at().is_none_or(|time| time > now));
+        .partition(|(_, share)| share.expires_at().is_none_or(|time| time > now));
     let (mut placed, mut homes) = (BTreeMap::new(), BTreeMap::<&str, Names>::new());
     for (owner, share) in old {
-        let is_crashing = shares.get(owner).is_some_and(Assignment::is_crashing);
         for name in &share.partitions {
-            // A crashing member's share has no deadline, so it must not keep a retired partition.
-            let is_listed = || members.values().any(|it| it.offered.contains(name));
-            if is_crashing && set.is_none() && !members.is_empty() && !is_listed() {
-                continue;
-            }
-            // A borrowed partition may be what crashes the member.
-            let loan = share.loans.get(name).filter(|_| !is_crashing);
+            let loan = share.loans.get(name);
             let loan = loan.filter(|loan| shares.contains_key(&loan.home));
             let home = loan.map_or(owner, |loan| &loan.home);
             if shares.contains_key(home)
@@ -55,7 +45,6 @@ pub(super) fn plan(members: &Members<'_>, old: &Shares, set: Option<&Names>, now
     let live = members.iter().map(|(id, member)| Member {
         offered: member.offered,
         assigned: homes.get(id).unwrap_or(&nothing),
-        is_frozen: shares[*id].is_crashing(),
     });
     let reserved = absent.clone().flat_map(|(_, names)| names).collect();
     let balanced = members.keys().zip(balance(&Vec::from_iter(live), reserved));
@@ -87,7 +76,6 @@ pub(super) fn plan(members: &Members<'_>, old: &Shares, set: Option<&Names>, now
         }
     }
     move_failing(members, &mut shares, now);
-    run_trials(members, &mut shares, now);
     shares.extend(departed);
     shares
 }
@@ -95,15 +83,12 @@ pub(super) fn plan(members: &Members<'_>, old: &Shares, set: Option<&Names>, now
 /// Returns the next time at which `shares` may have to change, even if no node does.
 pub(super) fn next_deadline(shares: &Shares, now: u64) -> Option<u64> {
     let loans = shares.values().flat_map(|share| share.loans.values());
-    let members = shares.values().flat_map(|it| {
-        let crash_loop = it.crashes.crash_loop.as_ref();
+    let members = shares.values().flat_map(|share| {
         [
-            it.expires_at(),
-            it.forgotten_at(),
-            Some(it.crashes.stable_at),
-            it.crashes.loop_starts,
-            crash_loop.map(|it| it.trial_ends),
-            crash_loop.and_then(|it| it.replace_at),
+            share.expires_at(),
+            share.forgotten_at(),
+            Some(share.crashes.stable_at),
+            share.crashes.loop_starts_at(),
         ]
     });
     let deadlines = loans.flat_map(Loan::deadlines).chain(members.flatten());
@@ -119,14 +104,12 @@ fn empty_shares(members: &Members<'_>, old: &Shares, has_set: bool, now: u64) ->
             rebalance_delay_ms: old.rebalance_delay_ms,
             left_at: Some(old.left_at.unwrap_or(now).min(now)),
             shut_down: old.shut_down.clone(),
-            crashes: Crashes::of_absent(old),
+            crashes: Crashes::of_absent(old, now),
             ..Assignment::default()
         };
-        let may_have_crashed = old.is_crashing() || !(old.has_shut_down() || is_anonymous(id));
-        let has_partitions = old.on_trial().chain(&old.partitions).next().is_some();
+        let may_restart_after_crash = !old.has_shut_down() && !is_anonymous(id);
         if share.expires_at() > Some(now)
-            || (may_have_crashed && share.forgotten_at() > Some(now))
-            || (old.is_crashing() && has_partitions)
+            || (may_restart_after_crash && share.forgotten_at() > Some(now))
         {
             shares.insert(id.clone(), share);
         }
@@ -171,7 +154,6 @@ fn move_failing(members: &Members<'_>, shares: &mut Shares, now: u64) {
         for name in member.report.failing.keys() {
             let old = shares[owner].loans.get(name);
             if !shares[owner].partitions.contains(name)
-                || shares[owner].is_crashing()
                 || old.is_some_and(|loan| now < loan.deadlines()[1])
             {
                 continue;
@@ -183,10 +165,7 @@ fn move_failing(members: &Members<'_>, shares: &mut Shares, now: u64) {
             };
             let bytes = encode(&(name, &loan)).len();
             let able = members.iter().filter(|&(&id, it)| {
-                id != owner
-                    && !shares[id].is_crashing()
-                    && it.offered.contains(name)
-                    && used[id] + bytes <= it.room
+                id != owner && it.offered.contains(name) && used[id] + bytes <= it.room
             });
             // It tries the best member first, and then each in turn.
             let is_new = old.is_none_or(|it| owner == it.home && now >= it.deadlines()[2]);

@@ -63,12 +63,8 @@ pub struct Share {
     pub partitions: Vec<String>,
     /// Those whose tasks keep failing, with an error message for the first 100.
     pub failing: BTreeMap<String, String>,
-    /// Those that it has taken over because they kept failing or their member kept crashing, with
-    /// that member.
+    /// Those that it has taken over because they kept failing, with the member that they belong to.
     pub borrowed: BTreeMap<String, String>,
-    /// The partitions that may have crashed both this member and the one that took them over,
-    /// sorted. No third member gets them. The list shrinks as they are tried separately.
-    pub suspects: Vec<String>,
 }
 
 /// The state of a member. See [`Share`].
@@ -83,8 +79,11 @@ pub enum MemberState {
     /// It has left, and its share is waiting for its rebalance delay or for another member.
     #[default]
     Absent,
-    /// It has twice ended without a [shutdown](super::Partitioner::shutdown), and has not stayed
-    /// up for a minute plus two session timeouts. Its share moves until it does.
+    /// It has restarted twice in a row without a [shutdown](super::Partitioner::shutdown), and has
+    /// not stayed up for a minute plus two session timeouts.
+    ///
+    /// It gets a share like any other member, so its partitions make little progress. If it does
+    /// not come back, they move as usual, and it is listed for another ten minutes.
     CrashLoop,
     /// It runs nothing, because it lists its partitions while the group has a stored set, or the
     /// other way around.
@@ -119,7 +118,7 @@ impl GroupStatus {
     async fn fetch(client: &Client, paths: &Paths) -> Result<Self, Error> {
         client.sync(&paths.root).await?;
         let (mut names, mut sessions) = (Names::new(), BTreeSet::new());
-        let (mut shares, mut on_trial) = (BTreeMap::<_, Share>::new(), BTreeMap::new());
+        let mut shares = BTreeMap::<_, Share>::new();
         let mut incarnations = BTreeSet::new();
         let set: Option<Names> = match client.get_data(&paths.set).await {
             Err(error) if error.is_no_node() => None,
@@ -131,15 +130,13 @@ impl GroupStatus {
             let stored: Assignment = decode(&format!("{}/{name}", paths.assignments), &node.data)?;
             incarnations.insert(stored.incarnation.clone());
             // An empty share outlives its member only to count its crashes.
-            if stored.partitions.is_empty() && !stored.is_crashing() {
+            if stored.partitions.is_empty() && !stored.is_in_crash_loop() {
                 continue;
             }
-            on_trial.extend(stored.on_trial().map(|name| (name.clone(), id.to_owned())));
             names.extend(stored.partitions.iter().cloned());
             let share = shares.entry((id.to_owned(), name.clone())).or_default();
-            if stored.is_crashing() {
+            if stored.is_in_crash_loop() {
                 share.state = MemberState::CrashLoop;
-                share.suspects.extend(stored.suspects());
             }
             share.partitions.extend(stored.partitions);
             for (partition, loan) in stored.loans {
@@ -176,13 +173,6 @@ impl GroupStatus {
             share
                 .failing
                 .retain(|name, _| share.partitions.binary_search(name).is_ok());
-        }
-        for share in shares.values_mut() {
-            let names = share
-                .partitions
-                .iter()
-                .filter_map(|name| on_trial.remove_entry(name));
-            share.borrowed.extend(names);
         }
         let mut unowned = set.unwrap_or(names);
         let (names, locks) = (Vec::from_iter(unowned.clone()), paths.locks.as_path());

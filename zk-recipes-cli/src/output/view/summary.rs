@@ -263,27 +263,33 @@ fn run_row(run: &RunRecord, now: Timestamp) -> Row {
 }
 
 fn group_summary(group: &GroupStatus) -> Summary {
-    let [mut failing, mut moved, mut suspects, mut duplicates] = [const { Vec::new() }; 4];
+    let mut failing = Vec::new();
+    let mut moved = Vec::new();
+    let mut held_up = Vec::new();
+    let mut duplicates = Vec::new();
     for share in &group.shares {
-        let (id, errors, homes) = (&share.member, share.failing.iter(), share.borrowed.iter());
-        failing.extend(errors.map(|(name, error)| format!("{name} on {id} ({error})")));
-        moved.extend(homes.map(|(name, home)| format!("{name} ({home} to {id})")));
-        suspects.extend(
-            share
-                .suspects
-                .iter()
-                .map(|name| format!("{name} (from {id})")),
-        );
-        duplicates.extend(
-            share
-                .duplicates
-                .iter()
-                .map(|it| format!("{id} ({it} stands by)")),
-        );
+        let id = &share.member;
+        for (name, error) in &share.failing {
+            failing.push(format!("{name} on {id} ({error})"));
+        }
+        for (name, home) in &share.borrowed {
+            moved.push(format!("{name} ({home} to {id})"));
+        }
+        if share.state == MemberState::CrashLoop {
+            held_up.extend(
+                share
+                    .partitions
+                    .iter()
+                    .map(|name| format!("{name} on {id}")),
+            );
+        }
+        for process in &share.duplicates {
+            duplicates.push(format!("{id} ({process} stands by)"));
+        }
     }
-    let members = |state| {
-        let shares = group.shares.iter().filter(|it| it.state == state);
-        Vec::from_iter(shares.map(|it| it.member.clone()))
+    let members = |state| -> Vec<String> {
+        let shares = group.shares.iter().filter(|share| share.state == state);
+        shares.map(|share| share.member.clone()).collect()
     };
     let (partitions, wrong_source) = match group.has_stored_set {
         true => (
@@ -304,7 +310,7 @@ fn group_summary(group: &GroupStatus) -> Summary {
         ("failing", &failing),
         ("moved after failing", &moved),
         ("in a crash loop", &members(MemberState::CrashLoop)),
-        ("suspected of crashing members", &suspects),
+        ("held up by a crash loop", &held_up),
         ("with a duplicate id", &duplicates),
         (wrong_source, &members(MemberState::WrongSource)),
     ] {
@@ -312,12 +318,6 @@ fn group_summary(group: &GroupStatus) -> Summary {
             summary.warnings.push(format!("{} {problem}", names.len()));
             summary.facts.push((problem, list(names)));
         }
-    }
-    if !suspects.is_empty() {
-        let remedy = "keep their member up, or delete its node under `assignments`";
-        summary
-            .facts
-            .push(("to release the suspects", remedy.to_owned()));
     }
     summary.facts.push(("members", present.to_string()));
     // The console shows only the first rows.
@@ -342,12 +342,8 @@ fn share_row(group: &GroupStatus, share: &Share) -> Row {
     ] {
         detail.extend((count > 0).then(|| format!(", {count} {what}")));
     }
-    if share.state == MemberState::CrashLoop {
-        detail += if share.is_present {
-            "; must stay up to get a share"
-        } else {
-            "; down"
-        };
+    if share.state == MemberState::CrashLoop && !share.is_present {
+        detail += "; down";
     }
     let state = match share.state {
         MemberState::CrashLoop => "crash loop",

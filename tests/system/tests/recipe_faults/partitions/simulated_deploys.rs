@@ -1,9 +1,11 @@
 //! Tests of partition assignment under bad deploys, restarts and crash loops.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use testkit::log::LogCapture;
+use testkit::proxy::Proxy;
 use tests::partition_owners::{Owners, names};
 use tests::recipe_support::locks::proxied;
 use tests::server::TestServer;
@@ -19,6 +21,23 @@ const PATH: &str = "/group";
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 const SESSION: Duration = Duration::from_secs(40);
+/// How long a supervisor takes to restart a process.
+const RESTART: Duration = Duration::from_secs(3);
+/// How long the partitions of a killed member can be idle. Sessions expire on a tick.
+const TAKEOVER: Duration = Duration::from_secs(42);
+
+/// A member that can be killed.
+struct Process {
+    member: Partitioner,
+    proxy: Proxy,
+}
+
+impl Process {
+    /// Stops its tasks, and leaves its session to expire.
+    fn kill(self) {
+        self.proxy.blackhole(true);
+    }
+}
 
 struct Group {
     server: TestServer,
@@ -65,12 +84,35 @@ impl Group {
         self.owners.join_with(id, self.builder(id).await, task)
     }
 
+    async fn spawn(&self, id: usize) -> Process {
+        let (client, proxy) = proxied(&self.server, SESSION).await;
+        let member = self.owners.join(id, self.builder_on(&client, id));
+        Process { member, proxy }
+    }
+
+    async fn spawn_all(&self, ids: Range<usize>) -> Vec<Process> {
+        join_all(ids.map(|id| self.spawn(id))).await
+    }
+
     /// Starts a member, and kills it after two seconds.
     async fn join_and_crash(&self, id: usize) {
-        let (client, proxy) = proxied(&self.server, SESSION).await;
-        let _member = self.owners.join(id, self.builder_on(&client, id));
+        let process = self.spawn(id).await;
         sleep(SECOND * 2).await;
-        proxy.blackhole(true);
+        process.kill();
+    }
+
+    /// Kills `process`, restarts it, and kills it for good after `uptime`.
+    async fn kill_twice(&self, id: usize, process: Process, uptime: Duration) {
+        process.kill();
+        sleep(RESTART).await;
+        let process = self.spawn(id).await;
+        sleep(uptime).await;
+        process.kill();
+    }
+
+    async fn status(&self) -> GroupStatus {
+        let client = self.server.client(SESSION).await;
+        GroupStatus::read(&client, PATH).await.unwrap()
     }
 
     fn unowned(&self) -> Vec<String> {
@@ -80,87 +122,149 @@ impl Group {
 }
 
 #[tokio::test(start_paused = true)]
-async fn share_of_a_member_in_a_crash_loop_moves_until_it_stays_up() {
-    for (downtime, crashes) in [(SECOND * 3, 100), (MINUTE * 2, 8)] {
-        let group = Group::new(12);
-        let members = [
-            group.join(0).await,
-            group.join(1).await,
-            group.join(2).await,
-        ];
-        let before = group.owners.settle(12, 0..3).await;
-        let started = Instant::now();
-        for _ in 0..crashes {
-            group.join_and_crash(3).await;
-            if started.elapsed() > downtime * 2 + SESSION + SECOND * 10 {
-                let status = members[0].status().await.unwrap();
-                assert_eq!(status.shares[3].state, MemberState::CrashLoop);
-                assert!(status.shares[3].suspects.is_empty() && group.unowned().is_empty());
-            }
-            sleep(downtime).await;
-        }
-        let moved = group.owners.settle(12, 0..3).await;
-        // To the member and away from it twice, and once more after the trial.
-        assert!(moved - before <= 5 * 3, "{}", moved - before);
-        let fixed = group.join(3).await;
-        sleep(MINUTE * 2).await;
-        assert_eq!(group.owners.starts(), moved);
-        assert_eq!(group.owners.settle(12, 0..4).await - moved, 3);
-        assert_eq!(
-            fixed.status().await.unwrap().shares[3].state,
-            MemberState::Live
+async fn member_in_a_crash_loop_is_reported_and_disturbs_only_its_own_share() {
+    let (log, _subscriber) = LogCapture::start(tracing::Level::INFO);
+    let group = Group::new(12);
+    let mut processes = group.spawn_all(0..4).await;
+    let before = group.owners.settle(12, 0..4).await;
+    let crashing = processes.pop().unwrap();
+    let share = crashing.member.owned();
+    crashing.kill();
+    for _ in 0..100 {
+        sleep(RESTART).await;
+        group.join_and_crash(3).await;
+    }
+    let status = group.status().await;
+    assert_eq!(status.shares[3].state, MemberState::CrashLoop);
+    assert_eq!(status.shares[3].partitions, share);
+    assert_eq!(group.owners.starts(), before);
+    for message in [
+        "a member is in a crash loop",
+        "this member is in a crash loop",
+    ] {
+        let line = &log.lines_with(message)[0];
+        assert!(
+            line.contains("web-3") && line.contains(&share.join(", ")),
+            "{line}"
         );
+    }
+    assert_eq!(log.lines_with("a member is in a crash loop").len(), 1);
+
+    let _fixed = group.spawn(3).await;
+    sleep(TAKEOVER).await;
+    assert!(group.unowned().is_empty());
+    sleep(MINUTE * 2).await;
+    assert_eq!(group.status().await.shares[3].state, MemberState::Live);
+    assert_eq!(log.lines_with("no longer in a crash loop").len(), 1);
+    assert_eq!(group.owners.starts() - before, share.len());
+}
+
+#[tokio::test(start_paused = true)]
+async fn share_of_a_member_that_is_killed_twice_is_spread_evenly() {
+    for uptime in [SECOND * 5, MINUTE] {
+        let group = Group::new(60);
+        let mut processes = group.spawn_all(0..6).await;
+        group.owners.settle(60, 0..6).await;
+        group.kill_twice(5, processes.remove(5), uptime).await;
+        // A member with more than its even share could run out of memory.
+        for _ in 0..TAKEOVER.as_secs() {
+            sleep(SECOND).await;
+            assert!(
+                processes
+                    .iter()
+                    .all(|process| process.member.owned().len() <= 12)
+            );
+        }
+        assert_eq!(group.unowned(), [""; 0]);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn partition_that_crashes_its_process_takes_down_one_more_member_and_is_reported() {
-    let (log, _subscriber) = LogCapture::start(tracing::Level::WARN);
+async fn unrelated_kill_after_a_member_was_killed_twice_idles_nothing_for_long() {
+    for unrelated in 0..3 {
+        let group = Group::new(40);
+        let mut processes = group.spawn_all(0..4).await;
+        group.owners.settle(40, 0..4).await;
+        group.kill_twice(3, processes.remove(3), SECOND * 5).await;
+        sleep(MINUTE).await;
+        processes.remove(unrelated).kill();
+        sleep(RESTART).await;
+        let _restarted = group.spawn(unrelated).await;
+        sleep(TAKEOVER - RESTART).await;
+        assert_eq!(group.unowned(), [""; 0]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn healthy_members_with_new_ids_take_over_from_a_crashing_fleet() {
     let group = Group::new(12);
-    let (is_fatal, crashes) = (watch::Sender::new(false), watch::Sender::new([0; 4]));
+    for _ in 0..20 {
+        join_all((0..3).map(|id| group.join_and_crash(id))).await;
+        sleep(RESTART).await;
+    }
+    let status = group.status().await;
+    let states: Vec<_> = status.shares.iter().map(|share| share.state).collect();
+    assert_eq!(states, [MemberState::CrashLoop; 3]);
+
+    let _processes = group.spawn_all(3..6).await;
+    sleep(TAKEOVER).await;
+    assert_eq!(group.unowned(), [""; 0]);
+    group.owners.settle(12, 3..6).await;
+    sleep(MINUTE * 10).await;
+    assert_eq!(group.status().await.shares.len(), 3);
+}
+
+/// Follows the guide's advice for a partition that crashes its process.
+#[tokio::test(start_paused = true)]
+async fn partition_that_crashes_its_process_can_be_found_and_removed() {
+    const FATAL: &str = "p005";
+    let group = Group::new(12);
+    let client = group.server.client(SESSION).await;
+    let set = PartitionSet::new(&client, PATH).unwrap();
+    set.create_or_add(&group.names).await.unwrap();
+    let is_fatal = watch::Sender::new(false);
+    let crashes = watch::Sender::new([0; 4]);
     let supervise = async |id: usize| {
         loop {
             let (client, proxy) = proxied(&group.server, SESSION).await;
-            let (mut is_fatal, crash) = (is_fatal.subscribe(), CancellationToken::new());
+            let builder = Partitioner::builder_with_stored_set(&client, PATH)
+                .id(format!("web-{id}"))
+                .grace_period(Duration::ZERO);
+            let mut is_fatal = is_fatal.subscribe();
+            let crash = CancellationToken::new();
             let crashed = crash.clone().cancelled_owned();
-            let builder = group.builder_on(&client, id).grace_period(Duration::ZERO);
             let member = group.owners.join_with(id, builder, async move |partition| {
-                drop(
-                    is_fatal
-                        .wait_for(|it| *it && partition.name() == "p005")
-                        .await,
-                );
-                crash.cancel();
+                if partition.name() == FATAL {
+                    drop(is_fatal.wait_for(|is_fatal| *is_fatal).await);
+                    crash.cancel();
+                }
                 std::future::pending().await
             });
             crashed.await;
-            proxy.blackhole(true);
-            drop(member);
-            crashes.send_modify(|it| it[id] += 1);
-            sleep(SECOND * 3).await;
+            Process { member, proxy }.kill();
+            crashes.send_modify(|crashes| crashes[id] += 1);
+            sleep(RESTART).await;
         }
     };
     let scenario = async {
         group.owners.settle(12, 0..4).await;
-        let home = group.owners.owner("p005").unwrap();
+        let home = group.owners.owner(FATAL).unwrap();
         is_fatal.send_replace(true);
-        sleep(MINUTE * 20).await;
-        let mut counts = *crashes.borrow();
-        counts.sort_unstable();
-        assert_eq!(counts[..3], [0, 0, 2]);
-        assert_eq!(group.unowned(), ["p005"]);
-        let status = GroupStatus::read(&group.server.client(SESSION).await, PATH).await;
-        assert_eq!(status.unwrap().shares[home].suspects, ["p005"]);
+        sleep(MINUTE * 10).await;
+        let counts = *crashes.borrow();
         assert!(
-            !log.lines_with(r#"partition="p005""#).is_empty(),
-            "{}",
-            log.text()
+            (0..4).all(|id| (counts[id] > 0) == (id == home)),
+            "{counts:?}"
         );
+        let share = group.status().await.shares.remove(home);
+        assert_eq!(share.state, MemberState::CrashLoop);
+        assert!(share.partitions.iter().any(|name| name == FATAL));
 
-        is_fatal.send_replace(false);
-        sleep(MINUTE).await;
-        assert!(group.unowned().is_empty());
-        group.owners.settle(12, 0..4).await;
+        set.remove([FATAL]).await.unwrap();
+        sleep(TAKEOVER).await;
+        assert_eq!(group.unowned(), [FATAL]);
+        sleep(MINUTE * 2).await;
+        assert_eq!(group.status().await.shares[home].state, MemberState::Live);
     };
     tokio::select! {
         biased;
@@ -390,27 +494,6 @@ async fn group_recovers_from_deleted_nodes_and_keeps_running_with_an_invalid_set
         .unwrap();
     let _third = join(2);
     group.owners.settle(6, 0..3).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn member_in_a_crash_loop_gains_nothing_from_a_rolling_restart() {
-    let group = Group::new(24);
-    let mut members = vec![
-        group.join(0).await,
-        group.join(1).await,
-        group.join(2).await,
-    ];
-    group.owners.settle(24, 0..3).await;
-    for _ in 0..3 {
-        group.join_and_crash(3).await;
-    }
-    for id in 0..3 {
-        members.remove(0).shutdown().await.unwrap();
-        group.join_and_crash(3).await;
-        members.push(group.join(id).await);
-        group.join_and_crash(3).await;
-        assert_eq!(group.unowned().len(), 6);
-    }
 }
 
 #[tokio::test(start_paused = true)]
