@@ -94,7 +94,7 @@ impl ConnectAttempts {
         let groups = groups
             .iter()
             .map(|(hosts, failure)| format!("{}: {failure}", hosts.join(", ")));
-        let mut text = Vec::from_iter(groups).join("; ");
+        let mut text = groups.collect::<Vec<_>>().join("; ");
         if let Some(limit) = self.exhausted_fd_limit {
             // Writing to a `String` cannot fail.
             let _ = write!(

@@ -30,7 +30,8 @@ impl Commits {
                 _ => [0, 0],
             };
         self.slowest_ms = [previous, current.max(now.0.saturating_sub(sent.0))];
-        (self.pending_since, self.disconnected_at) = (None, None);
+        self.pending_since = None;
+        self.disconnected_at = None;
     }
 
     /// Describes what has kept a quorum from confirming the session, if anything has.
@@ -43,8 +44,9 @@ impl Commits {
             (needed > timeout).then_some((Duration::from_millis(ms), seconds))
         };
         let pending_ms = self.pending_since.map(|at| now.0.saturating_sub(at.0));
+        let [previous, current] = self.slowest_ms;
         let mut facts = Vec::new();
-        if let Some((latency, needed)) = too_slow(self.slowest_ms[0].max(self.slowest_ms[1])) {
+        if let Some((latency, needed)) = too_slow(previous.max(current)) {
             facts.push(format!(
                 "commits took up to {latency:.1?}, which needs a session timeout of at least \
                  {needed}s instead of {timeout:?}"

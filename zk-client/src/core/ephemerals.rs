@@ -50,9 +50,11 @@ impl Ephemerals {
         }
         let create = |request: &CreateRequest<'_>| match CreateMode::from_flags(request.flags) {
             Some(mode) if mode.is_ephemeral() => {
-                let (path, is_sequential) = (request.path.or_empty(), mode.is_sequential());
+                let path = request.path.or_empty();
+                let is_sequential = mode.is_sequential();
+                let suffix_bytes = if is_sequential { SEQUENCE_BYTES } else { 0 };
                 Change::Create {
-                    bytes: size(path) + usize::from(is_sequential) * SEQUENCE_BYTES,
+                    bytes: size(path) + suffix_bytes,
                     is_new: is_sequential || !self.paths.contains(path),
                 }
             }
@@ -62,11 +64,15 @@ impl Ephemerals {
         match Request::decode(submission.op, &mut Reader::new(&body, "Request")) {
             Ok(Request::Create(request)) => vec![create(&request)],
             Ok(Request::Delete(request)) => vec![Change::Delete(request.path.or_empty().into())],
-            Ok(Request::Multi(multi)) => Vec::from_iter(multi.ops.iter().map(|op| match op {
-                MultiOp::Create(request) | MultiOp::Create2(request) => create(request),
-                MultiOp::Delete(request) => Change::Delete(request.path.or_empty().into()),
-                _ => Change::None,
-            })),
+            Ok(Request::Multi(multi)) => multi
+                .ops
+                .iter()
+                .map(|op| match op {
+                    MultiOp::Create(request) | MultiOp::Create2(request) => create(request),
+                    MultiOp::Delete(request) => Change::Delete(request.path.or_empty().into()),
+                    _ => Change::None,
+                })
+                .collect(),
             _ => Vec::new(),
         }
     }
@@ -191,14 +197,21 @@ impl<S: ReplyTo> SessionCore<S> {
             self.ephemerals.next_listing = now.plus(self.timeout_ms());
             // The sync reveals creates that were sent on an earlier connection.
             for op in [OpCode::SYNC, OpCode::GET_EPHEMERALS] {
-                let (request, out) = (PathRequest { path: "/".into() }, &mut self.out);
-                self.requests
-                    .send_internal(now, op, &request, Purpose::ListEphemerals, out);
+                let request = PathRequest { path: "/".into() };
+                self.requests.send_internal(
+                    now,
+                    op,
+                    &request,
+                    Purpose::ListEphemerals,
+                    &mut self.out,
+                );
             }
             return true;
         }
         // Waiting for any other reply would stall the session for a round trip per refusal.
         let mut changes = self.requests.sent().flat_map(|sent| &sent.ephemerals);
-        changes.any(|it| matches!(it, Change::Delete(path) if self.ephemerals.paths.contains(path)))
+        changes.any(
+            |change| matches!(change, Change::Delete(path) if self.ephemerals.paths.contains(path)),
+        )
     }
 }

@@ -22,6 +22,42 @@ use super::{Closing, Phase, SessionCore};
 const LAST_ROUND_DIVISOR: u64 = 30;
 /// The least number of attempts in the last round. One host name often stands for an ensemble.
 const MIN_LAST_ROUND_ATTEMPTS: usize = 3;
+/// A short attempt gets this fraction of the session timeout. With the usual timeout, one frozen
+/// server could use up all the time until the safety deadline.
+const SHORT_ATTEMPT_DIVISOR: u64 = 10;
+/// A short attempt doubles after each timeout, because the network may just be slow. After this
+/// many doublings, it exceeds the session timeout.
+const MAX_SHORT_ATTEMPT_DOUBLINGS: u32 = 4;
+/// While a lock is at stake, the host that timed out last is skipped for this fraction of the
+/// session timeout, because it may be frozen.
+const SKIP_SILENT_HOST_DIVISOR: u64 = 4;
+/// A holder's backoff is at most this fraction of the session timeout, so that it does not sleep
+/// through the safety deadline.
+const HOLDER_BACKOFF_DIVISOR: u64 = 32;
+/// Opening the transport and the connect request each take a round trip.
+const MIN_HANDSHAKE_ROUND_TRIPS: u64 = 2;
+/// An attempt gets this multiple of what a handshake needs, so that a slow server is not taken for
+/// a frozen one.
+const HANDSHAKE_MARGIN_FACTOR: u64 = 2;
+/// Jitter shortens a capped backoff by at most this fraction of it, to spread out the clients that
+/// lost the same server.
+const MAX_BACKOFF_JITTER_DIVISOR: u64 = 2;
+
+/// A close moves to another server after this fraction of the close timeout in silence. The
+/// session's locks would otherwise remain until it expires.
+const CLOSE_SILENCE_DIVISOR: u64 = 2;
+/// The longest that a close waits for one server, in thirds of the close timeout. This applies
+/// behind an application's request, whose reply would be lost, and on a slow network.
+const MAX_CLOSE_WAIT_THIRDS: u64 = 2;
+/// A close gives the current server at least this fraction of the close timeout, even if that
+/// server was already silent.
+const MIN_CLOSE_WAIT_DIVISOR: u64 = 6;
+/// An attempt of a closing client gets this fraction of the close timeout, or more on a slow
+/// network. That leaves time for another server.
+const CLOSE_ATTEMPT_DIVISOR: u64 = 4;
+/// A closing client's backoff is at most this fraction of the close timeout, so that it does not
+/// sleep through the close deadline.
+const CLOSE_BACKOFF_DIVISOR: u64 = 12;
 
 /// The latest measurements of how slow a healthy server is.
 #[derive(Debug, Default)]
@@ -43,7 +79,8 @@ impl Latency {
     fn min_attempt_ms(&self) -> u64 {
         let [older, newer] = self.responses_ms;
         let round_trip_ms = older.min(newer).max(self.open_ms);
-        self.handshake_ms.max(round_trip_ms * 2) * 2
+        let min_handshake_ms = round_trip_ms * MIN_HANDSHAKE_ROUND_TRIPS;
+        self.handshake_ms.max(min_handshake_ms) * HANDSHAKE_MARGIN_FACTOR
     }
 }
 
@@ -53,10 +90,12 @@ impl<S: ReplyTo> SessionCore<S> {
         let ago = |ms| Time(now.0.saturating_sub(ms));
         self.rotation.put_silent_last(ago(self.timeout_ms()));
         let host = self.rotation.next_host();
-        let last_silent = self.rotation.last_silent_since(ago(self.timeout_ms() / 4));
-        match self.is_lock_at_stake(now) && last_silent == Some(host) {
-            true => self.rotation.next_host(),
-            false => host,
+        let skip_ms = self.timeout_ms() / SKIP_SILENT_HOST_DIVISOR;
+        let last_silent = self.rotation.last_silent_since(ago(skip_ms));
+        if self.is_lock_at_stake(now) && last_silent == Some(host) {
+            self.rotation.next_host()
+        } else {
+            host
         }
     }
 
@@ -66,7 +105,8 @@ impl<S: ReplyTo> SessionCore<S> {
 
     /// Returns the timeout for the current attempt, which is on `host`.
     pub(super) fn attempt_timeout_ms(&self, host: usize) -> u64 {
-        let short_ms = self.timeout_ms().div_ceil(10) << self.connect_timeouts.min(4);
+        let doublings = self.connect_timeouts.min(MAX_SHORT_ATTEMPT_DOUBLINGS);
+        let short_ms = self.timeout_ms().div_ceil(SHORT_ATTEMPT_DIVISOR) << doublings;
         let limit_ms = if self.rotation.host_count() == 1 || self.session.is_none() {
             u64::MAX
         } else if self.is_lock_at_stake(self.attempt_started) {
@@ -84,7 +124,9 @@ impl<S: ReplyTo> SessionCore<S> {
     pub(super) fn max_wait_ms(&self, now: Time) -> u64 {
         let min_ms = self.latency.min_attempt_ms();
         if let Some(Closing { timeout_ms, .. }) = self.closing {
-            return min_ms.min(timeout_ms * 2 / 3).max(timeout_ms.div_ceil(4));
+            return min_ms
+                .min(timeout_ms * MAX_CLOSE_WAIT_THIRDS / 3)
+                .max(timeout_ms.div_ceil(CLOSE_ATTEMPT_DIVISOR));
         }
         let Some(expiry) = self.session_expiry() else {
             return u64::MAX;
@@ -98,13 +140,16 @@ impl<S: ReplyTo> SessionCore<S> {
     /// Caps the reconnect backoff, so that the client does not sleep through a deadline.
     pub(super) fn limit_backoff(&mut self, now: Time, until: Time) -> Time {
         let limit_ms = match &self.closing {
-            Some(closing) => closing.timeout_ms.div_ceil(12),
-            None if self.holding && self.session.is_some() => self.timeout_ms().div_ceil(32),
+            Some(closing) => closing.timeout_ms.div_ceil(CLOSE_BACKOFF_DIVISOR),
+            None if self.holding && self.session.is_some() => {
+                self.timeout_ms().div_ceil(HOLDER_BACKOFF_DIVISOR)
+            }
             None if until <= now.plus(self.max_wait_ms(now)) => return until,
             // Clients that lost the same server also expire together.
             None => {
                 let limit_ms = self.max_wait_ms(now);
-                limit_ms - self.rotation.random_jitter_ms().min(limit_ms / 2)
+                let max_jitter_ms = limit_ms / MAX_BACKOFF_JITTER_DIVISOR;
+                limit_ms - self.rotation.random_jitter_ms().min(max_jitter_ms)
             }
         };
         until.min(now.plus(limit_ms))
@@ -120,14 +165,14 @@ impl<S: ReplyTo> SessionCore<S> {
         let oldest = self.requests.sent().next()?;
         // Leaving loses the replies to the application's requests, so those get longer.
         let wait_ms = match oldest.purpose {
-            Purpose::User(_) => timeout_ms * 2 / 3,
-            _ => timeout_ms / 2,
+            Purpose::User(_) => timeout_ms * MAX_CLOSE_WAIT_THIRDS / 3,
+            _ => timeout_ms / CLOSE_SILENCE_DIVISOR,
         };
         let silent_since = oldest.sent_at.max(self.keepalive.last_recv());
         Some(
             silent_since
                 .plus(wait_ms)
-                .max(started.plus(timeout_ms.div_ceil(6))),
+                .max(started.plus(timeout_ms.div_ceil(MIN_CLOSE_WAIT_DIVISOR))),
         )
     }
 

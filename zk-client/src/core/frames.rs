@@ -92,7 +92,8 @@ impl<S: ReplyTo> SessionCore<S> {
     fn on_connect_response(&mut self, now: Time, frame: &Bytes) -> Result<(), ProtocolViolation> {
         match read_response(frame).map_err(|_| "received a malformed connect response")? {
             HandshakeResult::Attached(attached) => {
-                let (session, read_only) = (&attached.session, attached.read_only);
+                let session = &attached.session;
+                let read_only = attached.read_only;
                 if session.id.0 == 0 {
                     return Err("the server returned session id 0");
                 }

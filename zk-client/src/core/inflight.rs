@@ -85,7 +85,8 @@ impl<S> InFlight<S> {
     /// if the request commits, along with its changes to ephemeral nodes.
     pub(crate) fn stamp_last(&mut self, stamp: Stamp, ephemerals: Vec<EphemeralChange>) {
         if let Some(sent) = self.sent.back_mut() {
-            (sent.stamp, sent.ephemerals) = (stamp, ephemerals);
+            sent.stamp = stamp;
+            sent.ephemerals = ephemerals;
         }
     }
 

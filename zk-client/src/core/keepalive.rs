@@ -32,6 +32,17 @@ const MAX_PING_INTERVAL_MS: u64 = 10_000;
 const MAX_CONNECT_TIMEOUT_MS: u64 = 10_000;
 /// The longest that closing a session may take, so that an outage does not hold up a shutdown.
 const MAX_CLOSE_TIMEOUT_MS: u64 = 3_000;
+/// With a short session timeout, closing may take only this fraction of it.
+const CLOSE_TIMEOUT_DIVISOR: u64 = 3;
+/// Bounds the doubling of [`MAX_CONNECT_TIMEOUT_MS`], so that the shift cannot overflow.
+const MAX_CONNECT_TIMEOUT_DOUBLINGS: u32 = 16;
+/// The read timeout, in thirds of the session timeout. This is ZooKeeper's rule.
+const READ_TIMEOUT_THIRDS: u64 = 2;
+/// Local expiry comes this fraction of the session timeout after that timeout. This is ZooKeeper's
+/// rule.
+const EXPIRY_MARGIN_DIVISOR: u64 = 3;
+/// This fraction of the session timeout lies between the latest ping and the read timeout.
+const MAX_STALL_DIVISOR: u64 = 3;
 
 /// The most recent request that is known to have renewed the session.
 #[derive(Clone, Copy, Debug)]
@@ -147,12 +158,13 @@ impl Keepalive {
     /// `timeouts` attempts in a row have timed out.
     pub(crate) fn connect_timeout_ms(&self, hosts: usize, timeouts: u32) -> u64 {
         let share = self.timeout_ms / u64::try_from(hosts).unwrap_or(u64::MAX).max(1);
-        share.clamp(1, MAX_CONNECT_TIMEOUT_MS << timeouts.min(16))
+        let doublings = timeouts.min(MAX_CONNECT_TIMEOUT_DOUBLINGS);
+        share.clamp(1, MAX_CONNECT_TIMEOUT_MS << doublings)
     }
 
     /// Returns the timeout for closing the session, including any reconnect.
     pub(crate) fn close_timeout_ms(&self) -> u64 {
-        (self.timeout_ms / 3).clamp(1, MAX_CLOSE_TIMEOUT_MS)
+        (self.timeout_ms / CLOSE_TIMEOUT_DIVISOR).clamp(1, MAX_CLOSE_TIMEOUT_MS)
     }
 
     /// Returns how long the session task can be delayed without putting the session at risk.
@@ -160,11 +172,11 @@ impl Keepalive {
     /// A ping is due within 1/3 of the session timeout, and the read timeout is 2/3 of the session
     /// timeout. The result is the difference between the two.
     pub(crate) fn max_stall_ms(&self) -> u64 {
-        (self.timeout_ms / 3).max(1)
+        (self.timeout_ms / MAX_STALL_DIVISOR).max(1)
     }
 
     fn read_timeout_ms(&self) -> u64 {
-        (self.timeout_ms * 2 / 3).max(1)
+        (self.timeout_ms * READ_TIMEOUT_THIRDS / 3).max(1)
     }
 
     /// Returns the time at which the connection is considered dead if no more data is received.
@@ -203,8 +215,9 @@ impl Keepalive {
     /// Returns the time at which the client expires the session if no more data is received. Expiry
     /// is final, even if a server would still accept the session.
     pub(crate) fn expiry(&self) -> Time {
+        let margin_ms = self.timeout_ms / EXPIRY_MARGIN_DIVISOR;
         self.last_recv
-            .plus(self.timeout_ms.saturating_add(self.timeout_ms / 3))
+            .plus(self.timeout_ms.saturating_add(margin_ms))
     }
 }
 

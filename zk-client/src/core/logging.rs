@@ -13,6 +13,9 @@ use crate::session::SessionState;
 /// The interval between the warnings of one outage doubles, within these bounds.
 const MIN_WARNING_INTERVAL_MS: u64 = 10_000;
 const MAX_WARNING_INTERVAL_MS: u64 = 300_000;
+/// The first warning comes after this fraction of the session timeout. A shorter outage normally
+/// does not interrupt work.
+const FIRST_WARNING_DIVISOR: u64 = 3;
 
 /// A period without a working connection. A connection that serves nothing does not end it.
 #[derive(Debug, Default)]
@@ -35,14 +38,16 @@ impl Outage {
     }
 
     pub(super) fn on_attached(&mut self, now: Time) {
-        (self.earlier_ms, self.disconnected_at) = (self.duration_ms(now), None);
+        self.earlier_ms = self.duration_ms(now);
+        self.disconnected_at = None;
     }
 
     /// Records the loss of a connection, which starts a new outage if it `has_worked`.
     pub(super) fn on_connection_lost(&mut self, now: Time, has_worked: bool) {
-        match has_worked {
-            true => *self = Self::new(now),
-            false => self.disconnected_at = Some(now),
+        if has_worked {
+            *self = Self::new(now);
+        } else {
+            self.disconnected_at = Some(now);
         }
     }
 
@@ -66,9 +71,10 @@ impl<S: ReplyTo> SessionCore<S> {
         match next {
             SessionState::Connected { session, read_only } => {
                 let timeout = Duration::from_millis(self.timeout_ms());
-                let event = match self.state.session_id() == Some(session) {
-                    true => "session resumed",
-                    false => "session established",
+                let event = if self.state.session_id() == Some(session) {
+                    "session resumed"
+                } else {
+                    "session established"
                 };
                 let mode = if read_only {
                     " on a read-only server"
@@ -100,7 +106,8 @@ impl<S: ReplyTo> SessionCore<S> {
         let outage = &self.outage;
         let is_running = self.closing.is_none() && !self.is_terminated();
         let since = outage.disconnected_at.filter(|_| is_running)?;
-        let delay_ms = (self.timeout_ms() / 3).saturating_sub(outage.earlier_ms);
+        let delay_ms =
+            (self.timeout_ms() / FIRST_WARNING_DIVISOR).saturating_sub(outage.earlier_ms);
         Some(since.plus(delay_ms).max(outage.quiet_until))
     }
 

@@ -427,9 +427,10 @@ impl<S: ReplyTo> SessionCore<S> {
     /// at any moment, as soon as a server receives the close request.
     pub(crate) fn safety_deadline(&self) -> Option<Time> {
         self.session.as_ref().filter(|_| self.closing.is_none())?;
-        match self.config.quorum_heartbeat {
-            true => Some(self.evidence.deadline()),
-            false => self.keepalive.safe_until(),
+        if self.config.quorum_heartbeat {
+            Some(self.evidence.deadline())
+        } else {
+            self.keepalive.safe_until()
         }
     }
 
@@ -512,7 +513,8 @@ impl<S: ReplyTo> SessionCore<S> {
             self.warn_of_outage(now, "retrying");
         }
         if self.close_failover_at().is_some_and(|at| now >= at) {
-            let (session_id, server) = (self.session_id(), self.attempts.last_server());
+            let session_id = self.session_id();
+            let server = self.attempts.last_server();
             tracing::info!(%session_id, %server, "the server is silent; reconnecting to close");
             self.time_out(now, "no reply to the close request");
         }
@@ -594,7 +596,9 @@ impl<S: ReplyTo> SessionCore<S> {
         let Phase::Connecting { host, deadline } = self.phase else {
             return;
         };
-        (self.bytes_to_skip, self.mid_frame, self.login) = (0, false, login);
+        self.bytes_to_skip = 0;
+        self.mid_frame = false;
+        self.login = login;
         // Don't resume a session issued by a read-only server; other servers do not know it.
         let session = self.session.as_ref().filter(|_| self.seen_writable);
         handshake::write_request(
@@ -628,9 +632,10 @@ impl<S: ReplyTo> SessionCore<S> {
             return;
         };
         if let Some(sent) = self.keepalive.oldest_ping().filter(|_| !read_only) {
-            match self.seen_writable {
-                true => self.evidence.on_revalidated(sent, timeout_ms),
-                false => self.evidence = Evidence::on_session_created(sent, timeout_ms),
+            if self.seen_writable {
+                self.evidence.on_revalidated(sent, timeout_ms);
+            } else {
+                self.evidence = Evidence::on_session_created(sent, timeout_ms);
             }
         }
         self.keepalive.on_attached(now, timeout_ms, read_only);

@@ -36,6 +36,19 @@ use super::event::{ReplyTo, Time};
 use super::inflight::{Purpose, Stamp};
 use super::{Phase, SessionCore};
 
+/// The leader's longest ping interval, as a fraction of the session timeout. It pings twice per
+/// tick, and a tick is at most half the timeout.
+const LEADER_PING_DIVISOR: u64 = 4;
+/// Scheduling delays may make the leader's pings late by this fraction of the session timeout.
+const PING_MARGIN_DIVISOR: u64 = 32;
+/// A heartbeat is due when this fraction of the session timeout remains until the safety deadline.
+const HEARTBEAT_DIVISOR: u64 = 2;
+/// A holder leaves a server that has been silent for this fraction of the session timeout, once as
+/// little remains. Waiting longer would leave no time to keep the lock.
+const FAILOVER_DIVISOR: u64 = 6;
+/// A rejected heartbeat is retried after this fraction of the session timeout.
+const HEARTBEAT_RETRY_DIVISOR: u64 = 16;
+
 /// A recent reply that may later extend the safety deadline.
 ///
 /// The reply can only be used once the leader's ping interval has elapsed. See step 1 in the module
@@ -107,8 +120,8 @@ impl Evidence {
     pub(super) fn on_reply(&mut self, now: Time, sent: Time) {
         // Wait for the leader's longest possible ping interval, plus a margin for scheduling
         // delays.
-        let margin = self.timeout_ms.div_ceil(32);
-        let matures = now.plus(self.timeout_ms / 4 + margin);
+        let margin = self.timeout_ms.div_ceil(PING_MARGIN_DIVISOR);
+        let matures = now.plus(self.timeout_ms / LEADER_PING_DIVISOR + margin);
         let last = self.samples.back();
         if last.is_none_or(|last| last.matures.plus(margin) <= matures) {
             self.advance(now);
@@ -147,13 +160,14 @@ impl Evidence {
         if self.heartbeat_sent.is_some() {
             return None;
         }
-        let half_left = Time(self.confirmed.0.saturating_sub(self.timeout_ms / 2));
+        let reserve_ms = self.timeout_ms / HEARTBEAT_DIVISOR;
+        let due = Time(self.confirmed.0.saturating_sub(reserve_ms));
         let can_advance = self.mature.max(self.reported) > self.confirmed;
         let useful_from = match self.samples.front() {
             Some(sample) if !can_advance => sample.matures,
             _ => Time(0),
         };
-        Some(half_left.max(useful_from).max(self.retry_at))
+        Some(due.max(useful_from).max(self.retry_at))
     }
 
     /// Returns the time at which to switch servers if the current server stops responding while a
@@ -163,10 +177,10 @@ impl Evidence {
     /// before the safety deadline. Switching fails the writes in flight, so it is put off for as
     /// long as that still leaves a sixth of the session timeout to reconnect.
     pub(super) fn failover_at(&self, last_recv: Time) -> Option<Time> {
-        let sixth = self.timeout_ms.div_ceil(6);
+        let failover_ms = self.timeout_ms.div_ceil(FAILOVER_DIVISOR);
         let silent_since = self.heartbeat_sent?.max(last_recv);
-        let latest = Time(self.confirmed.0.saturating_sub(sixth));
-        Some(silent_since.plus(sixth).max(latest)).filter(|at| *at < self.confirmed)
+        let latest = Time(self.confirmed.0.saturating_sub(failover_ms));
+        Some(silent_since.plus(failover_ms).max(latest)).filter(|at| *at < self.confirmed)
     }
 }
 
@@ -227,9 +241,9 @@ impl<S: ReplyTo> SessionCore<S> {
         if self.heartbeat_at().is_none_or(|at| now < at) {
             return;
         }
-        let (requests, out) = (&mut self.requests, &mut self.out);
         let body = RawBody(QUORUM_HEARTBEAT);
-        requests.send_internal(now, OpCode::MULTI, &body, Purpose::Heartbeat, out);
+        self.requests
+            .send_internal(now, OpCode::MULTI, &body, Purpose::Heartbeat, &mut self.out);
         self.requests
             .stamp_last(self.evidence.stamp(now), Vec::new());
         self.evidence.heartbeat_sent = Some(now);
@@ -247,7 +261,8 @@ impl<S: ReplyTo> SessionCore<S> {
                 error = %err,
                 "quorum heartbeat rejected; the safety deadline was not extended"
             );
-            self.evidence.retry_at = now.plus(self.evidence.timeout_ms.div_ceil(16));
+            self.evidence.retry_at =
+                now.plus(self.evidence.timeout_ms.div_ceil(HEARTBEAT_RETRY_DIVISOR));
         }
     }
 }

@@ -12,6 +12,8 @@ use super::event::Time;
 
 const MIN_BACKOFF_MS: u64 = 200;
 const MAX_BACKOFF_MS: u64 = 5_000;
+/// Bounds the doubling of the backoff, so that the shift cannot overflow.
+const MAX_BACKOFF_DOUBLINGS: u32 = 16;
 
 #[derive(Debug)]
 pub(crate) struct HostRotation {
@@ -97,7 +99,8 @@ impl HostRotation {
     /// Makes `host` the next host to try.
     pub(crate) fn prefer(&mut self, host: usize) {
         if let Some(position) = self.order.iter().position(|other| *other == host) {
-            (self.next, self.silent_at[host]) = (position, None);
+            self.next = position;
+            self.silent_at[host] = None;
         }
     }
 
@@ -115,7 +118,8 @@ impl HostRotation {
         old_indices: &[Option<usize>],
         current: Option<usize>,
     ) -> bool {
-        let (old_count, new_count) = (self.order.len(), old_indices.len());
+        let old_count = self.order.len();
+        let new_count = old_indices.len();
         let (mut kept, mut added): (Vec<_>, Vec<_>) =
             (0..new_count).partition(|host| old_indices[*host].is_some());
         self.rng.shuffle(&mut kept);
@@ -137,16 +141,19 @@ impl HostRotation {
                     kept.len() * (old_count - new_count),
                     new_count * (old_count - kept.len()),
                 );
-        self.order = match prefer_kept {
-            true => [kept, added].concat(),
-            false => [added, kept].concat(),
+        self.order = if prefer_kept {
+            [kept, added].concat()
+        } else {
+            [added, kept].concat()
         };
         if !should_move {
             self.rng.shuffle(&mut self.order);
         }
         let silent_at = old_indices.iter().map(|old| self.silent_at[(*old)?]);
         self.silent_at = silent_at.collect();
-        (self.next, self.failed_attempts, self.failed_rounds) = (0, 0, 0);
+        self.next = 0;
+        self.failed_attempts = 0;
+        self.failed_rounds = 0;
         should_move
     }
 
@@ -157,11 +164,9 @@ impl HostRotation {
 
     /// Resets the backoff. Called when the server replies to an application request or a ping.
     pub(crate) fn on_success(&mut self) {
-        (
-            self.failed_attempts,
-            self.failed_rounds,
-            self.unproven_since,
-        ) = (0, 0, None);
+        self.failed_attempts = 0;
+        self.failed_rounds = 0;
+        self.unproven_since = None;
     }
 
     /// Returns the time of the next connection attempt after an established connection is lost.
@@ -204,7 +209,7 @@ impl HostRotation {
             return now;
         }
         let backoff = MIN_BACKOFF_MS
-            .saturating_mul(1 << self.failed_rounds.min(16))
+            .saturating_mul(1 << self.failed_rounds.min(MAX_BACKOFF_DOUBLINGS))
             .min(MAX_BACKOFF_MS);
         self.failed_rounds = self.failed_rounds.saturating_add(1);
         now.plus(backoff / 2 + self.rng.u64(0..=backoff / 2))

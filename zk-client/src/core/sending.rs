@@ -163,12 +163,13 @@ impl<S: ReplyTo> SessionCore<S> {
                 Some((OpCode::SET_WATCHES2, body))
             }
         };
-        let (requests, out) = (&mut self.requests, &mut self.out);
         let op = submission.op;
-        let bytes = requests.send(now, submission, replacement, slot, out);
+        let bytes = self
+            .requests
+            .send(now, submission, replacement, slot, &mut self.out);
         self.window.on_send(op, bytes);
         self.ephemerals.on_send(&changes);
-        requests.stamp_last(self.evidence.stamp(now), changes);
+        self.requests.stamp_last(self.evidence.stamp(now), changes);
         self.keepalive.on_send(now);
     }
 
@@ -244,7 +245,8 @@ impl<S: ReplyTo> SessionCore<S> {
         if self.capabilities.lacks(OpCode::REMOVE_WATCHES) {
             removal.types.clear();
         }
-        let (requests, out) = (&mut self.requests, &mut self.out);
+        let requests = &mut self.requests;
+        let out = &mut self.out;
         for watcher_type in removal.types {
             let request = WatcherTypeRequest {
                 path: path.into(),

@@ -21,8 +21,10 @@ const MIN_SUSPECT_BYTES: usize = 1024;
 /// Independent failures, at any rate, hit eight probes and none of their 36 controls less than once
 /// in a billion tests.
 const MAX_FAILURES: u32 = 8;
-/// How long requests are rejected before the next probe. This doubles up to four times.
+/// How long requests are rejected before the next probe.
 const MIN_REJECTION_MS: u64 = 30_000;
+/// That time doubles with each further failure, up to eight minutes.
+const MAX_REJECTION_DOUBLINGS: u32 = 4;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SizeProbe {
@@ -58,10 +60,14 @@ impl<S: ReplyTo> SessionCore<S> {
         let mut next = SizeProbe::default();
         (next.bytes, next.failures) = match self.size_probe {
             Some(probe) if probe.is_in_flight => (probe.bytes, probe.failures + 1),
-            _ => (self.requests.largest()?.1, 0),
+            _ => {
+                let (_, bytes) = self.requests.largest()?;
+                (bytes, 0)
+            }
         };
         if let Some(doublings) = next.failures.checked_sub(MAX_FAILURES) {
-            next.rejects_until = now.plus(MIN_REJECTION_MS << doublings.min(4));
+            next.rejects_until =
+                now.plus(MIN_REJECTION_MS << doublings.min(MAX_REJECTION_DOUBLINGS));
             tracing::warn!(
                 session_id = %self.session_id(),
                 bytes = next.bytes,

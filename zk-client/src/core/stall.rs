@@ -9,7 +9,8 @@ use super::{Phase, SessionCore};
 /// Returns a message for logs and errors explaining that the session task was stalled for `late_ms`
 /// milliseconds.
 pub(crate) fn stall_reason(late_ms: u64) -> String {
-    let (seconds, tenths) = (late_ms / 1_000, late_ms / 100 % 10);
+    let seconds = late_ms / 1_000;
+    let tenths = late_ms / 100 % 10;
     format!(
         "the client's task could not run for {seconds}.{tenths} s because a runtime thread was \
          blocked or the process was paused; move blocking work to spawn_blocking, or use \

@@ -56,9 +56,14 @@ impl<S: ReplyTo> SessionCore<S> {
     }
 
     pub(super) fn send_close(&mut self, now: Time) {
-        let (requests, out) = (&mut self.requests, &mut self.out);
         let body = RawBody(&[]);
-        requests.send_internal(now, OpCode::CLOSE_SESSION, &body, Purpose::Close, out);
+        self.requests.send_internal(
+            now,
+            OpCode::CLOSE_SESSION,
+            &body,
+            Purpose::Close,
+            &mut self.out,
+        );
     }
 
     /// Cleans up after a connection is closed by either side, and schedules the next connection
@@ -287,10 +292,12 @@ impl<S: ReplyTo> SessionCore<S> {
         let permanent = matches!(kind, ErrorKind::SessionExpired) && !self.config.renew_session;
         let runtime_shut_down = self.shutting_down && matches!(kind, ErrorKind::Closed);
         let error = Error::new(op, path, kind, outcome).with_reason(reason);
-        match (permanent, runtime_shut_down) {
-            (true, _) => error.permanent(),
-            (_, true) => error.with_runtime_shutdown_reason(),
-            _ => error,
+        if permanent {
+            error.permanent()
+        } else if runtime_shut_down {
+            error.with_runtime_shutdown_reason()
+        } else {
+            error
         }
     }
 }

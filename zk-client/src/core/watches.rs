@@ -220,14 +220,17 @@ impl WatchRegistry {
             WatchKind::Data | WatchKind::Exists | WatchKind::Child => WatchStrategy::Direct,
             WatchKind::Persistent => {
                 node.persistent_registered[PERSISTENT] = true;
-                match recursive {
-                    true => WatchStrategy::WithRecursive,
-                    false => WatchStrategy::Direct,
+                if recursive {
+                    WatchStrategy::WithRecursive
+                } else {
+                    WatchStrategy::Direct
                 }
             }
             WatchKind::Recursive => {
                 node.persistent_registered[RECURSIVE] = true;
-                self.recursive_count += usize::from(!recursive);
+                if !recursive {
+                    self.recursive_count += 1;
+                }
                 WatchStrategy::Direct
             }
         }
@@ -296,8 +299,12 @@ impl WatchRegistry {
         let is_empty = node.watchers.is_empty();
         if unwanted == node.persistent_registered {
             if unwanted == [false; 2] {
-                let stale = std::mem::take(&mut node.stale).into_iter().zip(TABLES);
-                removal.types = stale.filter(|(stale, _)| *stale).map(|it| it.1).collect();
+                removal.types = std::mem::take(&mut node.stale)
+                    .into_iter()
+                    .zip(TABLES)
+                    .filter(|(is_stale, _)| *is_stale)
+                    .map(|(_, watcher_type)| watcher_type)
+                    .collect();
             } else {
                 // All servers support `ANY`, whereas the persistent types require 3.9.
                 removal.types = vec![WatcherType::ANY];
@@ -307,17 +314,20 @@ impl WatchRegistry {
         } else {
             // Leave stale one-shot watches until they fire. Before 3.9, removing one would also
             // remove the persistent watch.
-            let types = unwanted.into_iter().zip(&TABLES[ONESHOT_TABLES..]);
-            removal.types = types
+            removal.types = unwanted
+                .into_iter()
+                .zip(&TABLES[ONESHOT_TABLES..])
                 .filter(|(is_stale, _)| *is_stale)
-                .map(|it| *it.1)
+                .map(|(_, watcher_type)| *watcher_type)
                 .collect();
             removal.restore_remaining = !removal.types.is_empty();
         }
         for kind in [PERSISTENT, RECURSIVE] {
             node.persistent_registered[kind] &= !unwanted[kind];
         }
-        self.recursive_count -= usize::from(unwanted[RECURSIVE]);
+        if unwanted[RECURSIVE] {
+            self.recursive_count -= 1;
+        }
         if is_empty {
             self.nodes.remove(path);
         }
@@ -361,10 +371,10 @@ impl WatchRegistry {
             });
             // The server has removed the one-shot watches that fired.
             if kind != EventType::NODE_CHILDREN_CHANGED {
-                node.stale[0] = false;
+                node.stale[table(WatchKind::Data)] = false;
             }
             if kind == EventType::NODE_CHILDREN_CHANGED || kind == EventType::NODE_DELETED {
-                node.stale[1] = false;
+                node.stale[table(WatchKind::Child)] = false;
             }
             if node.is_idle() {
                 self.nodes.remove(path);
@@ -430,7 +440,9 @@ impl WatchRegistry {
         self.gap_paths.clear();
         self.nodes.retain(|_, node| {
             node.on_connection_lost();
-            self.recursive_count += usize::from(node.persistent_registered[RECURSIVE]);
+            if node.persistent_registered[RECURSIVE] {
+                self.recursive_count += 1;
+            }
             !node.watchers.is_empty()
         });
     }
@@ -475,9 +487,9 @@ impl WatchRegistry {
             if lists.iter().all(Vec::is_empty) {
                 return;
             }
-            let persistent = !lists[3].is_empty() || !lists[4].is_empty();
             let take_list = |list: &mut Vec<_>| Some(std::mem::take(list));
             let [data, exist, child, persistent_paths, recursive] = lists;
+            let persistent = !persistent_paths.is_empty() || !recursive.is_empty();
             batches.push((
                 SetWatches2 {
                     relative_zxid,

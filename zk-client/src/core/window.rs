@@ -17,6 +17,8 @@ const MIN_BYTES_PER_MS: u64 = 64;
 const UNKNOWN_REPLY_BYTES: u64 = 8 << 10;
 /// The queueing delay to aim for, as a fraction of the session timeout.
 const DELAY_DIVISOR: u64 = 16;
+/// The expected reply size falls by at most this fraction per reply.
+const REPLY_DECAY_DIVISOR: u64 = 4;
 
 #[derive(Debug, Default)]
 pub(super) struct Window {
@@ -70,12 +72,14 @@ impl Window {
         request_bytes: usize,
         reply_bytes: usize,
     ) {
-        let (request_bytes, reply_bytes) = (request_bytes as u64, reply_bytes as u64);
+        let request_bytes = request_bytes as u64;
+        let reply_bytes = reply_bytes as u64;
         self.request_bytes -= request_bytes;
         if is_read(op) {
             self.reads -= 1;
             // Rise at once and fall slowly, because underestimating is the expensive mistake.
-            self.reply_bytes = reply_bytes.max(self.reply_bytes - self.reply_bytes / 4);
+            self.reply_bytes =
+                reply_bytes.max(self.reply_bytes - self.reply_bytes / REPLY_DECAY_DIVISOR);
         }
         self.delivered_bytes =
             self.recently_delivered(now, timeout_ms) + request_bytes + reply_bytes;
