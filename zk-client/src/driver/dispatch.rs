@@ -79,9 +79,9 @@ impl Driver {
                 }
                 Output::ConnectionTimedOut => self.publisher.liveness.record_loss(),
                 Output::Probe { host } => {
-                    let (connector, name) = (self.connector.clone(), self.hosts[host].clone());
+                    let name = self.hosts[host].clone();
                     let timeout = Duration::from_millis(self.core.connect_timeout_ms());
-                    let probe = connector.probe(name, timeout);
+                    let probe = self.connector.clone().probe(name, timeout);
                     self.probe = Some(Box::pin(async move { (host, probe.await) }));
                 }
                 Output::Terminated { confirmed } => {

@@ -83,7 +83,7 @@ impl GuardRegistry {
         let for_work = {
             let mut state = self.state.lock();
             // A destructor that calls `close` must not wait for itself.
-            state.stopping.retain(|it| *it != thread::current().id());
+            state.stopping.retain(|id| *id != thread::current().id());
             let is_first = state.closing.replace(control.clone()).is_none();
             (is_first && state.has_work()).then(|| {
                 state.close_guards += 1;
@@ -117,10 +117,11 @@ impl GuardRegistry {
             let was_idle = is_idle();
             let waited = tokio::time::timeout(UNPOLLED_WORK_TIMEOUT, dropped).await;
             if waited.is_err() && was_idle && is_idle() {
-                return tracing::warn!(
+                tracing::warn!(
                     "closing the session although canceled work under a lock has not been dropped; \
                      drop or poll its future before awaiting close"
                 );
+                return;
             }
         }
     }
@@ -188,11 +189,13 @@ impl WorkGuard {
 impl Drop for WorkGuard {
     fn drop(&mut self) {
         let mut state = self.registry.state.lock();
-        state.running -= usize::from(self.stopping_on.is_none());
+        if self.stopping_on.is_none() {
+            state.running -= 1;
+        }
         if let Some(index) = state
             .stopping
             .iter()
-            .position(|it| Some(*it) == self.stopping_on)
+            .position(|id| Some(*id) == self.stopping_on)
         {
             state.stopping.swap_remove(index);
         }

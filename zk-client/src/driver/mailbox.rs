@@ -147,7 +147,7 @@ impl EventSinks {
 
     /// Removes every watcher, which ends its watch with a `Closed` event.
     pub(crate) fn close_all(&mut self) {
-        let mut all = Vec::from_iter(self.0.drain());
+        let mut all: Vec<_> = self.0.drain().collect();
         // Dropping wakes the receivers. A fixed order keeps simulations reproducible.
         all.sort_unstable_by_key(|(id, _)| *id);
         drop(all);

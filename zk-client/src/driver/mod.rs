@@ -51,6 +51,8 @@ use shutdown::FinalWrite;
 
 /// The buffer space to reserve for reads.
 const READ_CHUNK_BYTES: usize = 32 * 1024;
+/// The receive buffer grows when it has less room than this.
+const MIN_SPARE_READ_BYTES: usize = READ_CHUNK_BYTES / 4;
 /// The maximum number of bytes to read in one iteration of the session task's loop.
 const MAX_READ_BYTES_PER_TURN: usize = 512 * 1024;
 /// The maximum number of loop iterations for which a busy session delays writing to the socket. The
@@ -199,7 +201,8 @@ impl Driver {
 
     /// Keeps the session alive on a new thread until the last guard is dropped.
     fn move_to_thread(mut self) -> std::io::Result<()> {
-        let (guards, control) = (Arc::clone(&self.guards), self.control_sender.clone());
+        let guards = Arc::clone(&self.guards);
+        let control = self.control_sender.clone();
         self.publisher.liveness.set_runtime_shut_down();
         self.requests.close();
         self.publisher.publish(SessionState::Closed, None, None);
@@ -387,8 +390,15 @@ impl Driver {
                 while self.core.has_capacity()
                     && let Some((command, slot, bytes)) = self.requests.next()
                 {
-                    let (liveness, replies) = (&self.publisher.liveness, &mut self.replies);
-                    submit(&mut self.core, liveness, now, command, slot, bytes, replies);
+                    submit(
+                        &mut self.core,
+                        &self.publisher.liveness,
+                        now,
+                        command,
+                        slot,
+                        bytes,
+                        &mut self.replies,
+                    );
                 }
             } else {
                 // The last handle was dropped, or the client is closing.
@@ -407,8 +417,15 @@ impl Driver {
         self.core.handle(now, Input::Tick);
         self.dispatch();
         while let Some((command, slot, bytes)) = self.requests.next_or_fetch() {
-            let (liveness, replies) = (&self.publisher.liveness, &mut self.replies);
-            submit(&mut self.core, liveness, now, command, slot, bytes, replies);
+            submit(
+                &mut self.core,
+                &self.publisher.liveness,
+                now,
+                command,
+                slot,
+                bytes,
+                &mut self.replies,
+            );
         }
         self.dispatch();
     }
@@ -456,7 +473,7 @@ impl Driver {
             && let Connection::Open(transport) = &mut self.connection
         {
             // Grow the buffer based on the bytes received, never on a length prefix.
-            if self.received.capacity() - self.received.len() < READ_CHUNK_BYTES / 4 {
+            if self.received.capacity() - self.received.len() < MIN_SPARE_READ_BYTES {
                 self.received
                     .reserve(READ_CHUNK_BYTES.max(self.received.len()));
             }

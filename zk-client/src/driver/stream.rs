@@ -105,7 +105,8 @@ pub trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
 /// Returns whether tokio's clock is paused in the current runtime.
 pub(crate) fn time_is_paused() -> bool {
     let tokio_now = || tokio::time::Instant::now();
-    let (before, first) = (Instant::now(), tokio_now());
+    let before = Instant::now();
+    let first = tokio_now();
     // Fast path: a clock that has never been paused matches the system clock.
     if before <= first.into_std() && first.into_std() <= Instant::now() {
         return false;

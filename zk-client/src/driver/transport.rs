@@ -13,6 +13,9 @@ use super::stream::{Stream, Transport, connect_tcp};
 use super::tls::connect_tls;
 use crate::hosts::Host;
 
+/// The reply to `isro` is "rw" or "ro", possibly followed by a newline.
+const MAX_PROBE_REPLY_BYTES: u64 = 16;
+
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
 
 type ConnectFuture = Pin<Box<dyn Future<Output = io::Result<Stream>> + Send>>;
@@ -73,8 +76,10 @@ impl Connector {
             stream.write_all(b"isro").await?;
             stream.flush().await?;
             let mut reply = Vec::new();
-            // The reply is "rw" or "ro", possibly followed by a newline.
-            stream.take(16).read_to_end(&mut reply).await?;
+            stream
+                .take(MAX_PROBE_REPLY_BYTES)
+                .read_to_end(&mut reply)
+                .await?;
             io::Result::Ok(reply.trim_ascii() == b"rw")
         };
         matches!(tokio::time::timeout(timeout, query).await, Ok(Ok(true)))
