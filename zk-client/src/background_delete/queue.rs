@@ -108,12 +108,15 @@ struct InProgress {
 
 /// An entry in [`InProgress`], which is removed on drop.
 #[derive(Debug)]
-pub(super) struct Ticket(watch::Sender<InProgress>, (String, u64));
+pub(super) struct Ticket {
+    in_progress: watch::Sender<InProgress>,
+    key: (String, u64),
+}
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        self.0
-            .send_if_modified(|in_progress| in_progress.deletes.remove(&self.1));
+        self.in_progress
+            .send_if_modified(|in_progress| in_progress.deletes.remove(&self.key));
     }
 }
 
@@ -150,14 +153,17 @@ impl DeleteQueue {
     /// discarded.
     pub(crate) fn push(&self, job: Job) {
         let ticket = job.parent_of_own_node().map(|parent| {
-            let mut key = (parent.to_owned(), 0);
+            let mut serial = 0;
             self.in_progress.send_if_modified(|in_progress| {
                 in_progress.last_serial += 1;
-                key.1 = in_progress.last_serial;
-                in_progress.deletes.insert(key.clone());
+                serial = in_progress.last_serial;
+                in_progress.deletes.insert((parent.to_owned(), serial));
                 false
             });
-            Ticket(self.in_progress.clone(), key)
+            Ticket {
+                in_progress: self.in_progress.clone(),
+                key: (parent.to_owned(), serial),
+            }
         });
         drop(self.queue.send(PendingJob {
             job: Some(job),

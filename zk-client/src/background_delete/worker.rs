@@ -71,7 +71,9 @@ pub(crate) async fn run(mut jobs: mpsc::UnboundedReceiver<PendingJob>, client: W
                 }
             }
             job = jobs.recv() => match job {
-                Some(job) => drop(running.spawn(run_job(job, client.clone()))),
+                Some(job) => {
+                    running.spawn(run_job(job, client.clone()));
+                }
                 None => return,
             },
         }
@@ -82,7 +84,8 @@ pub(crate) async fn run(mut jobs: mpsc::UnboundedReceiver<PendingJob>, client: W
 async fn run_job(mut pending: PendingJob, client: WeakClient) {
     let backoff = BoundedExponentialBackoff::new(BASE_BACKOFF, MAX_BACKOFF, u32::MAX);
     let mut failures = 0u32;
-    let (mut refusals, mut refused_in) = (0u32, None);
+    let mut refusals = 0u32;
+    let mut refused_in = None;
     while let Some(job) = &pending.job {
         let Some((mut states, strong)) = client.connected().await else {
             return;
@@ -183,7 +186,8 @@ async fn attempt(client: &Client, job: &Job) -> Result<(), Error> {
             let prefix = protected::prefix(*id);
             if let Some(session) = session.filter(|session| *session == client.session_id()) {
                 // Listing the parent would make canceling a queue of waiters quadratic.
-                let (pinned, prefix) = (client.with_session(session), join(parent, &prefix));
+                let pinned = client.with_session(session);
+                let prefix = join(parent, &prefix);
                 for path in pinned.ephemerals_with_prefix(&prefix).await? {
                     client.delete(path).unique_name().quietly().send().await?;
                 }

@@ -19,6 +19,8 @@ use crate::error::Error;
 
 /// Path of the ensemble configuration node. The chroot does not apply to it.
 pub(crate) const CONFIG_PATH: &str = "/zookeeper/config";
+/// Matches every version of the configuration.
+const ANY_CONFIG_VERSION: i64 = -1;
 
 /// An identity that the server associates with this connection.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -118,7 +120,8 @@ impl Client {
         let mut found = self.ephemerals_with_prefix(path.client_path()).await?;
         found.retain(|found| {
             let rest = found.as_str().strip_prefix(path.client_path());
-            path.client_path() == "/" || rest.is_some_and(|it| it.is_empty() || it.starts_with('/'))
+            path.client_path() == "/"
+                || rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
         });
         Ok(found)
     }
@@ -217,7 +220,7 @@ impl Client {
             joining: None,
             leaving: None,
             members: None,
-            from_config: -1,
+            from_config: ANY_CONFIG_VERSION,
             in_flight: InFlight::Idle,
         }
     }

@@ -267,7 +267,8 @@ async fn instrumented_attempt<'a, R: Encode + Sync>(
     deadline: Option<Instant>,
     span: Span,
 ) -> Result<Reply<'a>, Error> {
-    let (op, path) = (attempt.call.op, attempt.call.path);
+    let op = attempt.call.op;
+    let path = attempt.call.path;
     let attempt = attempt.instrument(span.clone());
     let result = match deadline {
         None => attempt.await,
@@ -395,7 +396,8 @@ impl<'a, 's, R: Encode> Attempt<'a, 's, R> {
             self.state = match &mut self.state {
                 AttemptState::New => {
                     let client = self.call.client;
-                    let (queue, loss_count) = (client.request_queue(), client.loss_count());
+                    let queue = client.request_queue();
+                    let loss_count = client.loss_count();
                     match queue.try_reserve() {
                         Ok(permit) => {
                             self.state = self.submit(permit, loss_count, cx.waker())?;

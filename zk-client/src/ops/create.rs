@@ -270,8 +270,10 @@ impl<'a> Create<'a> {
     /// distinguish our own write from writes by other clients.
     async fn create_or_set(&self) -> Result<Created, Error> {
         CreateOperation::new(self)?;
-        let (client, path) = (self.client, &*self.path);
-        let (mut rounds, mut conflicts) = (0, 0);
+        let client = self.client;
+        let path = &*self.path;
+        let mut rounds = 0;
+        let mut conflicts = 0;
         loop {
             let existing = match client.exists(path).await {
                 Ok(existing) => existing,
@@ -285,9 +287,10 @@ impl<'a> Create<'a> {
             if let Some(existing) = existing {
                 // After too many version conflicts, write unconditionally so that concurrent
                 // writers cannot starve this operation.
-                let version = match conflicts < MAX_ROUNDS {
-                    true => existing.version,
-                    false => ANY_VERSION,
+                let version = if conflicts < MAX_ROUNDS {
+                    existing.version
+                } else {
+                    ANY_VERSION
                 };
                 let set = client.set_data(path, &self.data).version(version);
                 let set = match version {
@@ -417,7 +420,9 @@ struct CreateOperation<'b> {
 
 impl<'b> CreateOperation<'b> {
     fn new(builder: &'b Create<'b>) -> Result<Self, Error> {
-        let (client, op, mode) = (builder.client, OpCode::CREATE2, builder.options.mode);
+        let client = builder.client;
+        let op = OpCode::CREATE2;
+        let mode = builder.options.mode;
         let path = ViewPath::for_create(client, op, builder.path.as_ref().into(), mode)?;
         path.check_schema(client, op, SchemaAction::Create(mode, &builder.data))?;
         let options = builder
@@ -475,7 +480,9 @@ impl<'b> CreateOperation<'b> {
     /// If the create is protected and an earlier reply was lost, this first checks whether the node
     /// already exists.
     async fn step(&mut self, budget: &mut RetryBudget) -> Result<Step, Error> {
-        if let (true, Some(id)) = (self.maybe_applied, self.id) {
+        if self.maybe_applied
+            && let Some(id) = self.id
+        {
             if let Some(created) = self.find_protected(budget, id).await? {
                 return Ok(Step::Created(created));
             }

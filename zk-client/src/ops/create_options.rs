@@ -110,7 +110,9 @@ impl CheckedOptions {
     /// Builds the request body for [`opcode`](Self::opcode). The body can be sent alone or as part
     /// of a multi.
     pub(crate) fn request<'p>(&self, path: Ustring<'p>, data: Bytes) -> MultiOp<'p> {
-        let (data, acl, flags) = (Some(data), Some(self.acl.clone()), self.mode.flags());
+        let data = Some(data);
+        let acl = Some(self.acl.clone());
+        let flags = self.mode.flags();
         match (self.ttl_ms, self.mode) {
             (Some(ttl), _) => MultiOp::CreateTtl(CreateTtlRequest {
                 path,

@@ -45,8 +45,8 @@ impl NodeData {
     pub(super) fn decoded_for(mut self, client: &Client, path: &str) -> Result<Self, Error> {
         let data = client.view().decode_data(self.data);
         self.data = data.map_err(|reason| {
-            let (path, kind) = (Some(path.to_owned()), ErrorKind::BadGzip(reason));
-            Error::new(OpCode::GET_DATA, path, kind, Outcome::Done)
+            let kind = ErrorKind::BadGzip(reason);
+            Error::new(OpCode::GET_DATA, Some(path.to_owned()), kind, Outcome::Done)
         })?;
         Ok(self)
     }

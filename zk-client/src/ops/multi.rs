@@ -97,7 +97,8 @@ impl PendingOp {
     }
 
     fn request<'p>(&self, client: &Client, path: &'p ViewPath<'_>) -> Result<MultiOp<'p>, Error> {
-        let (version, data) = (self.version, client.view().encode_data(&self.data));
+        let version = self.version;
+        let data = client.view().encode_data(&self.data);
         let action = match self.kind {
             OpKind::Create => Some(SchemaAction::Create(self.options.mode, &self.data)),
             OpKind::Delete => Some(SchemaAction::Delete),

@@ -73,13 +73,16 @@ impl WatchedExists<'_> {
     ///
     /// Cancel safe. Dropping the future leaves no watch behind.
     pub async fn send(self) -> Result<(Option<Stat>, OneshotWatch), Error> {
-        let (op, kind) = (OpCode::EXISTS, WatchKind::Exists);
-        read_and_watch(self.client, op, kind, self.path, |reply, _| {
-            match reply.code() {
+        read_and_watch(
+            self.client,
+            OpCode::EXISTS,
+            WatchKind::Exists,
+            self.path,
+            |reply, _| match reply.code() {
                 ErrorCode::OK => Ok(Some(reply.decode::<StatResponse>("StatResponse")?.stat)),
                 _ => Ok(None),
-            }
-        })
+            },
+        )
         .await
     }
 }
@@ -95,10 +98,13 @@ impl WatchedGetData<'_> {
     ///
     /// Cancel safe. Dropping the future leaves no watch behind.
     pub async fn send(self) -> Result<(NodeData, OneshotWatch), Error> {
-        let (op, kind) = (OpCode::GET_DATA, WatchKind::Data);
-        read_and_watch(self.client, op, kind, self.path, |reply, path| {
-            NodeData::from_reply(reply)?.decoded_for(self.client, path)
-        })
+        read_and_watch(
+            self.client,
+            OpCode::GET_DATA,
+            WatchKind::Data,
+            self.path,
+            |reply, path| NodeData::from_reply(reply)?.decoded_for(self.client, path),
+        )
         .await
     }
 }
@@ -114,10 +120,13 @@ impl WatchedGetChildren<'_> {
     ///
     /// Cancel safe. Dropping the future leaves no watch behind.
     pub async fn send(self) -> Result<(Children, OneshotWatch), Error> {
-        let (op, kind) = (OpCode::GET_CHILDREN2, WatchKind::Child);
-        read_and_watch(self.client, op, kind, self.path, |reply, _| {
-            Children::from_reply(reply)
-        })
+        read_and_watch(
+            self.client,
+            OpCode::GET_CHILDREN2,
+            WatchKind::Child,
+            self.path,
+            |reply, _| Children::from_reply(reply),
+        )
         .await
     }
 }

@@ -26,9 +26,10 @@ pub(crate) enum RetryWhen {
 impl RetryWhen {
     /// Returns the rule for a write, which depends on whether the write is safe to repeat.
     pub(crate) fn for_write(is_idempotent: bool) -> Self {
-        match is_idempotent {
-            true => Self::Always,
-            false => Self::IfNotDone,
+        if is_idempotent {
+            Self::Always
+        } else {
+            Self::IfNotDone
         }
     }
 

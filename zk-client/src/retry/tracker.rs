@@ -80,7 +80,9 @@ impl RetryTracker {
     /// Dropping the future resets the attempt count, but not the deadline.
     pub async fn exhausted(&mut self) {
         match self.client.view().retries.deadline(Some(self.started_at)) {
-            Some(deadline) => drop(tokio::time::timeout_at(deadline, self.count_failures()).await),
+            Some(deadline) => {
+                let _ = tokio::time::timeout_at(deadline, self.count_failures()).await;
+            }
             None => self.count_failures().await,
         }
     }
@@ -89,8 +91,12 @@ impl RetryTracker {
         let connection_timeout = self.client.shared().connection_timeout;
         let mut budget = self.client.retry_budget_since(Some(self.started_at));
         let mut changes = self.client.state_changes();
-        let mut is_connected = changes.next().await.is_some_and(|it| it.is_writable());
-        let (mut connected_at, mut attempt_timeout) = (self.started_at, connection_timeout);
+        let mut is_connected = changes
+            .next()
+            .await
+            .is_some_and(|state| state.is_writable());
+        let mut connected_at = self.started_at;
+        let mut attempt_timeout = connection_timeout;
         loop {
             let kind = if is_connected {
                 let state = changes.wait_for(|state| !state.is_writable()).await;
@@ -106,7 +112,8 @@ impl RetryTracker {
                 let connected = changes.wait_for(|state| state.is_writable() || is_terminal(state));
                 match tokio::time::timeout(attempt_timeout, connected).await {
                     Ok(Some(state)) if state.is_writable() => {
-                        (is_connected, connected_at) = (true, Instant::now());
+                        is_connected = true;
+                        connected_at = Instant::now();
                         attempt_timeout = connection_timeout;
                         continue;
                     }
