@@ -32,8 +32,11 @@ pub(crate) type Extensions = Mutex<BTreeMap<TypeId, Arc<dyn Any + Send + Sync>>>
 
 /// Creates a [`Gap`](EventKind::Gap) event for `path`.
 pub fn gap_event(path: ZPathBuf) -> WatchedEvent {
-    let (kind, zxid) = (EventKind::Gap, None);
-    WatchedEvent { kind, path, zxid }
+    WatchedEvent {
+        kind: EventKind::Gap,
+        path,
+        zxid: None,
+    }
 }
 
 /// Replaces the outcome of a request that was one step of a larger operation.
@@ -187,7 +190,8 @@ impl ClientExt for Client {
 
     fn explain_loss(&self, session: SessionId) -> Option<Arc<str>> {
         self.loss_reason(session).or_else(|| {
-            let (liveness, monitor) = (&self.shared().liveness, &self.shared().monitor);
+            let liveness = &self.shared().liveness;
+            let monitor = &self.shared().monitor;
             let now = Time(u64::try_from(liveness.clock.elapsed().as_millis()).ok()?);
             let commits = *liveness.commits.lock();
             let disconnect = monitor.last_disconnect().unwrap_or_default();
@@ -206,7 +210,9 @@ impl ClientExt for Client {
             path: path.into_owned(),
             version,
             pinned_session: self.view().pinned_session,
-            identity: Some(czxid.map_or_else(NodeIdentity::default, |it| Arc::new(it.into()))),
+            identity: Some(
+                czxid.map_or_else(NodeIdentity::default, |czxid| Arc::new(czxid.into())),
+            ),
         });
     }
 
@@ -237,7 +243,8 @@ impl ClientExt for Client {
     }
 
     fn downgrade(&self) -> Box<dyn Fn() -> Option<Client> + Send + Sync> {
-        let (shared, view) = (Arc::downgrade(self.shared()), self.shared_view());
+        let shared = Arc::downgrade(self.shared());
+        let view = self.shared_view();
         Box::new(move || Some(Self::new(shared.upgrade()?, View::clone(&view))))
     }
 

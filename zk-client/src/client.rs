@@ -345,17 +345,18 @@ impl Client {
         scheme: impl Into<String>,
         auth: impl IntoData,
     ) -> Result<(), Error> {
-        let (scheme, auth) = (scheme.into(), Secret::from(auth.into_data()));
+        let scheme = scheme.into();
+        let auth = Secret::from(auth.into_data());
         let request_queue = self.request_queue();
         let Some(permit) = request_queue.reserve().await else {
             return Err(self.terminated_error(OpCode::AUTH, None));
         };
-        let credential = (scheme.clone(), auth.clone());
-        let Some(mut pending) = request_queue.add_auth(permit, scheme, auth, Waker::noop()) else {
+        let Some(mut pending) =
+            request_queue.add_auth(permit, scheme.clone(), auth.clone(), Waker::noop())
+        else {
             return Err(self.terminated_error(OpCode::AUTH, None));
         };
-        self.error_context()
-            .add_identity(&credential.0, &credential.1);
+        self.error_context().add_identity(&scheme, &auth);
         match poll_fn(|cx| pending.poll_reply(cx)).await {
             Some(result) => result.map(drop),
             // The runtime shut down and dropped the session task.

@@ -12,9 +12,11 @@ use crate::sys;
 #[derive(Debug)]
 pub(crate) struct Clock {
     origin: Instant,
-    /// Readings of a clock that stops during a suspend, and of one that does not. The first is not
-    /// `origin`, because tests can pause tokio's clock.
-    system_origin: (std::time::Instant, Duration),
+    /// A reading of a clock that stops during a suspend. It is not `origin`, because tests can
+    /// pause tokio's clock.
+    awake_origin: std::time::Instant,
+    /// A reading of a clock that does not stop during a suspend.
+    boot_origin: Duration,
     suspended_ms: AtomicU64,
 }
 
@@ -22,7 +24,8 @@ impl Clock {
     pub(crate) fn new(origin: Instant) -> Self {
         Self {
             origin,
-            system_origin: (std::time::Instant::now(), sys::time_since_boot()),
+            awake_origin: std::time::Instant::now(),
+            boot_origin: sys::time_since_boot(),
             suspended_ms: AtomicU64::new(0),
         }
     }
@@ -30,8 +33,8 @@ impl Clock {
     /// Returns the time since the origin.
     pub(crate) fn elapsed(&self) -> Duration {
         // With the clocks read in this order, a delay between the reads only lowers the result.
-        let total = sys::time_since_boot().saturating_sub(self.system_origin.1);
-        let suspended = total.saturating_sub(self.system_origin.0.elapsed());
+        let total = sys::time_since_boot().saturating_sub(self.boot_origin);
+        let suspended = total.saturating_sub(self.awake_origin.elapsed());
         let suspended_ms = u64::try_from(suspended.as_millis()).unwrap_or(u64::MAX);
         if suspended_ms > self.suspended_ms.load(Ordering::Relaxed) {
             self.suspended_ms.fetch_max(suspended_ms, Ordering::Relaxed);
@@ -69,7 +72,7 @@ mod tests {
         assert_eq!(clock.elapsed(), second);
 
         // The time since boot has advanced by ten seconds more than `Instant` has.
-        clock.system_origin.1 -= 10 * second;
+        clock.boot_origin -= 10 * second;
         assert!((10 * second..=11 * second).contains(&clock.elapsed()));
         assert_eq!(clock.instant_at(clock.elapsed()), start + second);
     }

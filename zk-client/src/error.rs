@@ -448,7 +448,8 @@ impl Error {
     ///
     /// `path` is relative to the caller's view.
     pub(crate) fn with_op_and_path(mut self, op: OpCode, path: Option<String>) -> Self {
-        (self.0.op, self.0.path) = (op, path);
+        self.0.op = op;
+        self.0.path = path;
         self
     }
 

@@ -27,7 +27,8 @@ pub(crate) fn decompress(data: Bytes, limit: usize) -> Result<Bytes, Arc<str>> {
     if !data.starts_with(&MAGIC) {
         return Ok(data);
     }
-    let (mut gzip, mut plain) = (GzDecoder::new(&data[..]), Vec::new());
+    let mut gzip = GzDecoder::new(&data[..]);
+    let mut plain = Vec::new();
     // Read one extra byte to detect output that exceeds the limit.
     let read = gzip.by_ref().take(limit as u64 + 1).read_to_end(&mut plain);
     match read {

@@ -208,7 +208,9 @@ impl History {
     fn record(&mut self, previous: &Connection, state: SessionState, reason: Option<&Arc<str>>) {
         match state {
             SessionState::Connected { .. } => {
-                self.reconnects += u64::from(matches!(previous, Connection::Down { .. }));
+                if matches!(previous, Connection::Down { .. }) {
+                    self.reconnects += 1;
+                }
                 self.io_error = None;
                 self.last_server.clone_from(&self.server);
             }

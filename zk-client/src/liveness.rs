@@ -173,10 +173,8 @@ impl Liveness {
         if safety != safety_deadline_ms && self.is_holding() {
             self.extended.notify_waiters();
         }
-        let (old, new) = (
-            health.min(safety),
-            health_deadline_ms.min(safety_deadline_ms),
-        );
+        let old = health.min(safety);
+        let new = health_deadline_ms.min(safety_deadline_ms);
         if old < new && Duration::from_millis(old) <= self.clock.elapsed() {
             self.jumps.send_replace(());
         }

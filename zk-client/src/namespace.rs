@@ -167,9 +167,12 @@ impl Client {
     /// use zk_client::Acl;
     ///
     /// client.add_auth("digest", "bob:secret").await?;
-    /// let client = client.with_acl_by_path(|path| match path.starts_with("/app/secrets") {
-    ///     true => vec![Acl::creator_all()],
-    ///     false => vec![Acl::open_unsafe()],
+    /// let client = client.with_acl_by_path(|path| {
+    ///     if path.starts_with("/app/secrets") {
+    ///         vec![Acl::creator_all()]
+    ///     } else {
+    ///         vec![Acl::open_unsafe()]
+    ///     }
     /// });
     /// client.create("/app/secrets/key", "7").with_parents().await?;
     /// assert_eq!(client.get_acl("/app").await?.acl, [Acl::open_unsafe()]);

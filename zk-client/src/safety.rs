@@ -12,6 +12,10 @@ use crate::driver::guards::CloseGuard;
 use crate::driver::mailbox::Control;
 use crate::liveness::Liveness;
 
+/// A healthy connection keeps the safety deadline at least this fraction of the session timeout
+/// ahead.
+const RESERVE_DIVISOR: u32 = 3;
+
 /// A guard that keeps the quorum heartbeat running until it is dropped.
 ///
 /// The heartbeat extends the session's [safety deadline](Client::safe_for), which is the earliest
@@ -126,17 +130,20 @@ impl Client {
     /// [`quorum_heartbeat`](Self::quorum_heartbeat) between them.
     pub async fn wait_until_safe(&self, session: SessionId) -> bool {
         let liveness = &self.shared().liveness;
-        let (mut deadline, mut extensions) = (liveness.safety_deadline(), 0);
+        let mut deadline = liveness.safety_deadline();
+        let mut extensions = 0u32;
         let mut waiting = None;
         loop {
             let extended = liveness.extended().notified();
             let previous = std::mem::replace(&mut deadline, liveness.safety_deadline());
-            extensions += u32::from(deadline != previous);
+            if deadline != previous {
+                extensions += 1;
+            }
             // The first time the deadline is extended, the extension may come from an old reply. So
             // keep requiring a third of the session timeout. After the second extension, waiting
             // longer would not help, so accept any deadline in the future.
             let required = match extensions {
-                0 | 1 => self.session_timeout() / 3,
+                0 | 1 => self.session_timeout() / RESERVE_DIVISOR,
                 _ => Duration::ZERO,
             };
             // Read the deadline before the state. If the state still refers to `session`, then the

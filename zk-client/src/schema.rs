@@ -113,8 +113,10 @@ impl Schema {
     }
 
     fn matches(&self, path: &str) -> bool {
-        let (pattern, path) = (segments(&self.path), segments(path));
-        let (mut pattern_index, mut path_index) = (0, 0);
+        let pattern = segments(&self.path);
+        let path = segments(path);
+        let mut pattern_index = 0;
+        let mut path_index = 0;
         // The position to backtrack to after a mismatch. The first value is the index of the most
         // recent `**` in the pattern. The second is the index of the first path segment that this
         // `**` has not matched yet.
@@ -126,11 +128,13 @@ impl Schema {
                     pattern_index += 1;
                 }
                 (Some(segment), _) if *segment == "*" || segment == name => {
-                    (pattern_index, path_index) = (pattern_index + 1, path_index + 1)
+                    pattern_index += 1;
+                    path_index += 1;
                 }
                 (_, Some((star_index, consumed))) => {
                     backtrack = Some((star_index, consumed + 1));
-                    (pattern_index, path_index) = (star_index + 1, consumed + 1);
+                    pattern_index = star_index + 1;
+                    path_index = consumed + 1;
                 }
                 _ => return false,
             }

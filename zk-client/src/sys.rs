@@ -10,9 +10,12 @@ use std::time::Duration;
 pub(crate) fn exhausted_fd_limit() -> Option<u64> {
     use std::os::fd::{AsFd as _, AsRawFd as _};
 
-    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current?;
     // `zk-server-lite` keeps this many descriptors for its data directory.
-    let margin = (limit / 4).min(32);
+    const RESERVED_FDS_DIVISOR: u64 = 4;
+    const MAX_RESERVED_FDS: u64 = 32;
+
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current?;
+    let margin = (limit / RESERVED_FDS_DIVISOR).min(MAX_RESERVED_FDS);
     // A new descriptor gets the lowest free number.
     let is_exhausted = match std::io::stderr().as_fd().try_clone_to_owned() {
         Ok(next) => u64::from(next.as_raw_fd().cast_unsigned()) >= limit - margin,

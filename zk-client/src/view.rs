@@ -165,10 +165,12 @@ impl View {
     ///
     /// `path` must already be validated. For a sequential create, the result may end in `/`.
     pub(crate) fn server_path<'p>(&self, path: Cow<'p, str>, sequential: bool) -> Cow<'p, str> {
-        match (self.root.is_empty(), path == "/" && !sequential) {
-            (true, _) => path,
-            (false, true) => Cow::Owned(self.root.clone()),
-            (false, false) => Cow::Owned(format!("{}{path}", self.root)),
+        if self.root.is_empty() {
+            path
+        } else if path == "/" && !sequential {
+            Cow::Owned(self.root.clone())
+        } else {
+            Cow::Owned(format!("{}{path}", self.root))
         }
     }
 

@@ -163,7 +163,9 @@ struct Signal {
 
 impl Signal {
     fn wait(&self) {
-        let is_woken = self.changed.wait_while(self.is_woken.lock(), |it| !*it);
+        let is_woken = self
+            .changed
+            .wait_while(self.is_woken.lock(), |is_woken| !*is_woken);
         *is_woken.unwrap_or_else(PoisonError::into_inner) = false;
     }
 }

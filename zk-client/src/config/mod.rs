@@ -13,6 +13,12 @@ use crate::client::Client;
 use crate::error::{Error, ErrorKind};
 use crate::security::{ConfigError, SaslConfig, TlsConfig, TlsVersion};
 
+/// humantime panics on some sums of very long numbers, so a text that is longer than this must keep
+/// to the next two limits.
+const MAX_SHORT_DURATION_BYTES: usize = 20;
+const MAX_DURATION_BYTES: usize = 64;
+const MAX_DURATION_NUMBER_BYTES: usize = 6;
+
 /// The settings of a [`Client`] that vary between deployments.
 ///
 /// Read them with [`from_env`](Self::from_env), or from any file format with the `serde` feature.
@@ -192,7 +198,8 @@ impl ClientConfig {
         for Credentials { scheme, secret } in auth {
             builder = builder.auth(scheme, secret.clone());
         }
-        let (mut tls, mut sasl) = (tls.clone(), sasl.clone());
+        let mut tls = tls.clone();
+        let mut sasl = sasl.clone();
         if let Some(file) = client_configuration {
             if tls.is_some() {
                 return Err(ConfigError::new(
@@ -231,10 +238,12 @@ impl ClientConfig {
 ///
 /// Fails if the unit is missing, or if the duration is not a whole number of milliseconds.
 pub fn parse_duration(text: &str) -> Result<Duration, ConfigError> {
-    // humantime reads `M` as months, and panics on some sums of very long numbers.
+    // humantime reads `M` as months.
     let mut numbers = text.split(|char: char| char.is_alphabetic());
     let is_plausible = !text.contains('M')
-        && (text.len() <= 20 || text.len() <= 64 && numbers.all(|number| number.len() <= 6));
+        && (text.len() <= MAX_SHORT_DURATION_BYTES
+            || text.len() <= MAX_DURATION_BYTES
+                && numbers.all(|number| number.len() <= MAX_DURATION_NUMBER_BYTES));
     let duration = is_plausible
         .then(|| humantime::parse_duration(text).ok())
         .flatten();
@@ -270,7 +279,9 @@ fn parse_list(text: &str) -> Vec<String> {
 }
 
 fn parse_bool(text: &str) -> Result<bool, &'static str> {
-    (text.to_ascii_lowercase().parse()).map_err(|_| "expected true or false")
+    text.to_ascii_lowercase()
+        .parse()
+        .map_err(|_| "expected true or false")
 }
 
 /// An authentication scheme and its secret, written as `scheme:secret`.

@@ -64,11 +64,11 @@ impl Settings {
     fn apply(&mut self, property: &Property) -> Result<(), &'static str> {
         let value = property.value.trim();
         let text = Some(value.to_owned()).filter(|value| !value.is_empty());
-        let (path, password) = (
-            text.clone().map(PathBuf::from),
-            text.clone().map(Into::into),
-        );
-        let (key, tls, sasl) = (property.key.as_str(), &mut self.tls, &mut self.sasl);
+        let path = text.clone().map(PathBuf::from);
+        let password = text.clone().map(Into::into);
+        let key = property.key.as_str();
+        let tls = &mut self.tls;
+        let sasl = &mut self.sasl;
         self.has_ssl_properties |= key.starts_with("zookeeper.ssl.");
         match key {
             "zookeeper.client.secure" => self.is_secure = Some(parse_bool(value)?),

@@ -55,7 +55,8 @@ fn fmt_server_error(f: &mut fmt::Formatter<'_>, error: &Error, code: ErrorCode) 
         multi_position,
         ..
     } = &*error.0;
-    let (creates, in_multi) = (error.is_create(), multi_position.is_some());
+    let creates = error.is_create();
+    let in_multi = multi_position.is_some();
     if let Some(chroot) = &hints.missing_chroot {
         return write!(
             f,

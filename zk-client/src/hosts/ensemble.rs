@@ -136,9 +136,10 @@ impl Host {
             })
         });
         let hosts: Vec<_> = members.collect();
-        match hosts.iter().any(|host| is_wildcard(&host.name)) {
-            true => Vec::new(),
-            false => hosts,
+        if hosts.iter().any(|host| is_wildcard(&host.name)) {
+            Vec::new()
+        } else {
+            hosts
         }
     }
 }

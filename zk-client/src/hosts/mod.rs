@@ -9,6 +9,9 @@ use zk_proto::{PathError, ZPath, ZPathBuf};
 
 /// ZooKeeper's default client port.
 pub const DEFAULT_PORT: u16 = 2181;
+/// Manually assigned IPv6 addresses often end in a small number, whereas ZooKeeper ports rarely
+/// have fewer digits than this.
+const MIN_PORT_DIGITS: usize = 4;
 
 /// The address of a ZooKeeper server.
 ///
@@ -231,7 +234,8 @@ fn parse_host(entry: &str) -> Result<Host, HostsError> {
             None => (entry, None),
         }
     };
-    let (name, port) = (name.trim(), port.map(str::trim));
+    let name = name.trim();
+    let port = port.map(str::trim);
     if name.contains(is_bad_separator) || port.is_some_and(|port| port.contains(is_bad_separator)) {
         return Err(HostsError::BadSeparator(entry.to_owned()));
     }
@@ -260,10 +264,8 @@ fn parse_unbracketed_ipv6(entry: &str) -> Result<(&str, Option<&str>), HostsErro
         Some((address, port)) if is_address(address) && is_port(port) => {
             if !is_address(entry) {
                 Ok((address, Some(port)))
-            } else if port.len() < 4 {
-                // Treat a short last group as part of the address. Manually assigned addresses
-                // often end in a small number, whereas ZooKeeper ports rarely have fewer than four
-                // digits.
+            } else if port.len() < MIN_PORT_DIGITS {
+                // Treat a short last group as part of the address.
                 Ok((entry, None))
             } else {
                 Err(HostsError::Ambiguous(entry.to_owned()))

@@ -46,7 +46,8 @@ impl TlsConfig {
             .take_if(|file| self.cert_file.as_ref() == Some(file));
         settings.versions = versions.collect();
         settings.cipher_suites.clone_from(&self.cipher_suites);
-        (settings.verify_hostname, settings.reload) = (self.verify_hostname, self.reload);
+        settings.verify_hostname = self.verify_hostname;
+        settings.reload = self.reload;
         let config = TlsContext::load(&settings).and_then(|context| context.client_config());
         config.map_err(|error| ConfigError {
             message: error.to_string(),

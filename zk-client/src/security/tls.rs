@@ -107,14 +107,16 @@ impl TlsConfig {
     /// Sets the client's certificate chain and private key, which may be in the same file.
     #[must_use]
     pub fn identity(mut self, cert_file: impl Into<PathBuf>, key_file: impl Into<PathBuf>) -> Self {
-        (self.cert_file, self.key_file) = (Some(cert_file.into()), Some(key_file.into()));
+        self.cert_file = Some(cert_file.into());
+        self.key_file = Some(key_file.into());
         self
     }
 
     /// Sets a JKS or PKCS12 key store with the client's certificate chain and private key.
     #[must_use]
     pub fn key_store(mut self, file: impl Into<PathBuf>, password: impl Into<Password>) -> Self {
-        (self.cert_file, self.key_file) = (Some(file.into()), None);
+        self.cert_file = Some(file.into());
+        self.key_file = None;
         self.key_password = Some(password.into());
         self
     }
