@@ -87,7 +87,8 @@ impl ElectionConnections {
         for id in &peers {
             // Its address may have changed, so retry at once.
             let peer = self.peers.entry(*id).or_default();
-            (peer.next_attempt, peer.backoff) = (now, INITIAL_BACKOFF);
+            peer.next_attempt = now;
+            peer.backoff = INITIAL_BACKOFF;
         }
         for id in self.peers.keys().copied().collect::<Vec<_>>() {
             if !peers.contains(&id) && !self.unknown.contains(&id) {
@@ -108,10 +109,11 @@ impl ElectionConnections {
     /// connection attempt is scheduled.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Duration> {
-        let disconnected = self.peers.values();
-        let disconnected =
-            disconnected.filter(|peer| peer.conn_id.is_none() && !peer.is_connecting);
-        disconnected.map(|peer| peer.next_attempt).min()
+        self.peers
+            .values()
+            .filter(|peer| peer.conn_id.is_none() && !peer.is_connecting)
+            .map(|peer| peer.next_attempt)
+            .min()
     }
 
     /// Starts a connection attempt to each disconnected peer whose backoff has elapsed.
@@ -157,7 +159,9 @@ impl ElectionConnections {
             conn_id => {
                 // C2: a peer with a higher id connects back to us after it receives our initial
                 // message.
-                self.actions.extend(conn_id.map(ConnectionAction::Close));
+                if let Some(conn_id) = conn_id {
+                    self.actions.push_back(ConnectionAction::Close(conn_id));
+                }
                 peer.schedule_retry(now);
                 self.forget_if_unknown(to);
             }
@@ -235,9 +239,10 @@ impl ElectionConnections {
         self.actions
             .push_back(ConnectionAction::ConnectivityChanged(id, true));
         // C5: resend the last notification, since the peer may not have received it.
-        let last = peer.last_notification.clone();
-        self.actions
-            .extend(last.map(|notification| ConnectionAction::Send(conn_id, notification)));
+        if let Some(notification) = peer.last_notification.clone() {
+            self.actions
+                .push_back(ConnectionAction::Send(conn_id, notification));
+        }
     }
 }
 

@@ -16,7 +16,9 @@ impl Election {
     /// Logs why a member that may have lost its log has started to vote (L2, L3, L5).
     pub(super) fn log_vote_without_log(&self, vote: Vote) {
         let sid = self.my_id.0;
-        let absent = (self.reports).absent_voters(&self.membership.committed, self.my_id);
+        let absent = self
+            .reports
+            .absent_voters(&self.membership.committed, self.my_id);
         if self.candidate.consent.is_some() {
             tracing::info!(sid, zxid = %vote.zxid, "voting with the data that this server has");
         } else if vote.zxid != Zxid(0) || !self.candidate.is_new() {
@@ -49,16 +51,20 @@ impl Election {
             return;
         }
         self.looking.abstention_log_at = now.saturating_add(LOG_INTERVAL);
-        let absent = (self.reports).absent_voters(&self.membership.committed, self.my_id);
+        let absent = self
+            .reports
+            .absent_voters(&self.membership.committed, self.my_id);
         if !self.candidate.may_have_lost_log {
-            return tracing::warn!(
+            tracing::warn!(
                 sid = self.my_id.0,
                 "not voting, because this server's data has no ensemble id and may be foreign; it \
                  is replaced once the others have a leader (absent voters: {absent:?}). If it is \
                  this ensemble's, copy version-2/ensembleId from another member and restart"
             );
+            return;
         }
-        let (quorum, own) = (&self.membership.committed, self.candidate.vote(self.my_id));
+        let quorum = &self.membership.committed;
+        let own = self.candidate.vote(self.my_id);
         let newest = self.reports.newest_history(quorum, own).unwrap_or(own);
         let remedy = match self.reports.lost_zxid(&self.candidate, newest) {
             _ if !absent.is_empty() => {

@@ -118,8 +118,8 @@ pub struct Election {
     /// The voters that have a configuration which this member cannot adopt (E16).
     reconfig_peers: BTreeSet<ServerId>,
     peer_configs: PeerConfigs,
-    /// The last reply to each connected non-voter: when, to which round, and what was sent.
-    non_voter_replies: BTreeMap<ServerId, (Duration, i64, Notification)>,
+    /// The last reply to each connected non-voter.
+    non_voter_replies: BTreeMap<ServerId, NonVoterReply>,
     /// The voters whose votes ended the last election.
     supporters: BTreeMap<ServerId, Extension>,
     /// The voters that have joined a later round or another candidate since the last election.
@@ -165,6 +165,14 @@ struct LookingState {
     /// When to rebroadcast the current vote.
     resend_at: Duration,
     resend_interval: Duration,
+}
+
+#[derive(Debug)]
+struct NonVoterReply {
+    sent_at: Duration,
+    /// The round of the notification that was replied to.
+    round: i64,
+    notification: Notification,
 }
 
 impl Election {
@@ -225,7 +233,12 @@ impl Election {
     /// Updates the membership. A change cancels a running election, until the next call to
     /// [`look_for_leader`](Self::look_for_leader).
     pub(crate) fn set_membership(&mut self, membership: &Membership) {
-        let versions = |it: &Membership| (it.committed.version(), it.latest().version());
+        let versions = |membership: &Membership| {
+            (
+                membership.committed.version(),
+                membership.latest().version(),
+            )
+        };
         if versions(membership) == versions(&self.membership) {
             return;
         }
@@ -240,17 +253,19 @@ impl Election {
     }
 
     fn learner_state(&self) -> PeerState {
-        match self.membership.is_observer(self.my_id) {
-            true => PeerState::Observing,
-            false => PeerState::Following,
+        if self.membership.is_observer(self.my_id) {
+            PeerState::Observing
+        } else {
+            PeerState::Following
         }
     }
 
     /// Accepts a leader without an election.
     pub(crate) fn designate(&mut self, leader: ServerId) {
-        match leader == self.vote.leader {
-            true => self.elect(self.vote),
-            false => self.elect(self.candidate.vote(leader)),
+        if leader == self.vote.leader {
+            self.elect(self.vote);
+        } else {
+            self.elect(self.candidate.vote(leader));
         }
     }
 
@@ -335,7 +350,10 @@ impl Election {
             PeerState::Looking => {
                 self.candidate.may_have_lost_log && self.looking.initial_vote.is_some()
             }
-            _ => self.supporters.values().any(|it| it.is_forced),
+            _ => self
+                .supporters
+                .values()
+                .any(|supporter| supporter.is_forced),
         }
     }
 
@@ -354,7 +372,10 @@ impl Election {
             return None;
         }
         let skip = (own.last_zxid > Zxid(0)).then(|| Epoch::of(own.last_zxid).after_rollback());
-        let requested = self.supporters.values().map(|it| it.min_epoch);
+        let requested = self
+            .supporters
+            .values()
+            .map(|supporter| supporter.min_epoch);
         let epochs = requested
             .chain(self.reports.min_epochs(own.origin))
             .chain(skip);
@@ -370,10 +391,11 @@ impl Election {
             }
             _ => notification.vote.leader != self.vote.leader,
         };
-        match has_moved_on {
-            true => self.moved_on.insert(from),
-            false => self.moved_on.remove(&from),
-        };
+        if has_moved_on {
+            self.moved_on.insert(from);
+        } else {
+            self.moved_on.remove(&from);
+        }
     }
 
     /// Handles a peer connecting or disconnecting. `is_up` is `true` if the peer is now connected.
@@ -405,7 +427,11 @@ impl Election {
     /// Handles a notification received from a peer.
     pub fn on_notification(&mut self, now: Duration, from: ServerId, notification: &Notification) {
         // Apache members report round -1 for a leader that was designated instead of elected.
-        let min_round = -i64::from(notification.state != PeerState::Looking);
+        let min_round = if notification.state == PeerState::Looking {
+            0
+        } else {
+            -1
+        };
         if from == self.my_id || !(min_round..MAX_ROUND).contains(&notification.round) {
             return;
         }
@@ -423,9 +449,11 @@ impl Election {
             return;
         }
         let text = notification.config.as_deref().unwrap_or_default();
-        let (own_version, version) = (self.membership.committed.version(), peek_version(text));
+        let own_version = self.membership.committed.version();
+        let version = peek_version(text);
         let is_equivalent = || {
-            decode_config(text).is_some_and(|it| it.has_same_quorums(&self.membership.committed))
+            decode_config(text)
+                .is_some_and(|config| config.has_same_quorums(&self.membership.committed))
         };
         if !is_dynamic && version > own_version && !is_equivalent() {
             // E16: this member cannot adopt the peer's quorums, so it ignores its votes.
@@ -540,7 +568,9 @@ impl Election {
 
     /// Returns the vote with which this member starts a round, or `None` if it must abstain.
     fn choose_initial_vote(&mut self, now: Duration) -> Option<Vote> {
-        let (quorum, reports, own) = (&self.membership.committed, &self.reports, &self.candidate);
+        let quorum = &self.membership.committed;
+        let reports = &self.reports;
+        let own = &self.candidate;
         let is_new = own.may_have_lost_log && reports.is_new_ensemble(quorum, self.my_id, own);
         let may_bootstrap = match own.consent {
             Some(_) => reports.is_quorum_present(quorum, self.my_id),
@@ -549,9 +579,10 @@ impl Election {
         let bootstrap_at = self.looking.bootstrap_at;
         let bootstrap_at = bootstrap_at.unwrap_or_else(|| now.saturating_add(BOOTSTRAP_WAIT));
         let has_waited = may_bootstrap && now >= bootstrap_at;
-        self.looking.bootstrap_at = match has_waited {
-            true => Some(Duration::ZERO),
-            false => may_bootstrap.then_some(bootstrap_at),
+        self.looking.bootstrap_at = if has_waited {
+            Some(Duration::ZERO)
+        } else {
+            may_bootstrap.then_some(bootstrap_at)
         };
         // Observers do not vote (E12). Voters abstain while a peer has reconfiguration enabled
         // (E16), or while it is unclear which history is the ensemble's (O5).
@@ -584,10 +615,17 @@ impl Election {
     fn reply_to_non_voter(&mut self, now: Duration, to: ServerId, round: i64) {
         let reply = self.notification();
         let is_repeat = self.non_voter_replies.get(&to).is_some_and(|last| {
-            now < last.0.saturating_add(MIN_REPEAT_INTERVAL) && (last.1, &last.2) == (round, &reply)
+            now < last.sent_at.saturating_add(MIN_REPEAT_INTERVAL)
+                && last.round == round
+                && last.notification == reply
         });
         if !is_repeat {
-            self.non_voter_replies.insert(to, (now, round, reply));
+            let last = NonVoterReply {
+                sent_at: now,
+                round,
+                notification: reply,
+            };
+            self.non_voter_replies.insert(to, last);
             self.send_notification(to);
         }
     }
@@ -658,7 +696,9 @@ impl Election {
     fn is_better(&self, candidate: Vote, other: Vote) -> bool {
         let order = |vote: Vote| (vote.peer_epoch, vote.zxid, vote.leader);
         // D4: a voter that is not a candidate still rejects a history older than its own.
-        let is_behind = (self.looking.initial_vote)
+        let is_behind = self
+            .looking
+            .initial_vote
             .is_some_and(|own| (candidate.peer_epoch, candidate.zxid) < (own.peer_epoch, own.zxid));
         self.membership.committed.can_lead(candidate.leader)
             && order(candidate) > order(other)
@@ -763,9 +803,10 @@ impl Election {
     /// and must not keep that member from following.
     fn is_quorum_for(&self, leader: ServerId, supporters: &BTreeSet<ServerId>) -> bool {
         let is_supporter = |id| supporters.contains(&id);
-        match leader == self.my_id {
-            true => self.membership.is_quorum(is_supporter),
-            false => self.membership.committed.is_quorum(is_supporter),
+        if leader == self.my_id {
+            self.membership.is_quorum(is_supporter)
+        } else {
+            self.membership.committed.is_quorum(is_supporter)
         }
     }
 
@@ -818,9 +859,10 @@ impl Election {
 
     fn elect(&mut self, vote: Vote) {
         self.vote = vote;
-        self.state = match vote.leader == self.my_id {
-            true => PeerState::Leading,
-            false => self.learner_state(),
+        self.state = if vote.leader == self.my_id {
+            PeerState::Leading
+        } else {
+            self.learner_state()
         };
         self.supporters = self.looking.votes.voters_for(vote.leader);
         self.moved_on.clear();
@@ -834,9 +876,10 @@ impl Election {
         // configuration. It must not do so if it may have lost its log.
         let may_count = self.membership.committed.is_voter(self.my_id)
             || self.membership.reconfig_enabled && self.may_have_lost_log();
-        let vote = match is_abstaining && may_count {
-            true => self.abstaining_vote(),
-            false => self.vote,
+        let vote = if is_abstaining && may_count {
+            self.abstaining_vote()
+        } else {
+            self.vote
         };
         let extension = Extension {
             origin: self.candidate.origin,

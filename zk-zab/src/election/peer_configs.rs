@@ -19,7 +19,11 @@ impl PeerConfigs {
         peer: ServerId,
         text: &[u8],
     ) -> Option<Vec<ServerId>> {
-        let theirs = QuorumConfig::majority(decode_config(text).iter().flat_map(|it| it.voters()));
+        let theirs = QuorumConfig::majority(
+            decode_config(text)
+                .iter()
+                .flat_map(|config| config.voters()),
+        );
         if !theirs.is_voter(peer) || theirs.voters().eq(own.voters()) {
             self.remove(peer);
             return None;

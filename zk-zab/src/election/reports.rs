@@ -109,9 +109,12 @@ impl Reports {
     /// ensemble that started empty (O6).
     pub(super) fn is_unproven(&self, own: &Candidate) -> bool {
         // A crash during the first sync leaves an epoch without an id, but rarely a later one.
-        let has_history =
-            |it: &Report| own.last_zxid != Zxid(0) || it.history.peer_epoch < own.epoch.into();
-        let doubts = |it: &Report| it.is_connected && it.origin.started_empty() && has_history(it);
+        let has_history = |report: &Report| {
+            own.last_zxid != Zxid(0) || report.history.peer_epoch < own.epoch.into()
+        };
+        let doubts = |report: &Report| {
+            report.is_connected && report.origin.started_empty() && has_history(report)
+        };
         own.origin == Origin::Unknown && self.0.values().any(doubts)
     }
 
@@ -125,16 +128,23 @@ impl Reports {
     /// must vote although it may have lost its log (L2).
     pub(super) fn is_vote_needed(&self, membership: &Membership, own: &Candidate) -> bool {
         let quorum = &membership.committed;
-        let is_intact = |id| self.0.get(&id).is_some_and(|it| !it.may_have_lost_log);
-        let has_intact_txns = |it: &Report| !it.may_have_lost_log && it.history.zxid != Zxid(0);
-        let is_related = |it: &Report| !own.origin.conflicts_with(it.origin);
+        let is_intact = |id| {
+            self.0
+                .get(&id)
+                .is_some_and(|report| !report.may_have_lost_log)
+        };
+        let has_intact_txns =
+            |report: &Report| !report.may_have_lost_log && report.history.zxid != Zxid(0);
+        let is_related = |report: &Report| !own.origin.conflicts_with(report.origin);
         let present = self.present().filter(|(_, report)| is_related(report));
         if present.count() + 1 != quorum.voters().count() {
             return false;
         }
         if membership.strict_bootstrap {
             // L4: only the operator can give up on lost data, so the ensemble must be new.
-            let is_new = |it: &Report| (it.history.zxid, it.origin) == (Zxid(0), Origin::Unknown);
+            let is_new = |report: &Report| {
+                (report.history.zxid, report.origin) == (Zxid(0), Origin::Unknown)
+            };
             return own.is_new() && self.0.values().all(is_new);
         }
         !self.0.values().any(has_intact_txns) || !quorum.is_quorum(is_intact)
@@ -142,7 +152,8 @@ impl Reports {
 
     /// Returns the voters other than `my_id` that are not known to be LOOKING now.
     pub(super) fn absent_voters(&self, quorum: &QuorumConfig, my_id: ServerId) -> Vec<i64> {
-        let is_absent = |id: &ServerId| *id != my_id && self.present().all(|(it, _)| it != *id);
+        let is_absent =
+            |id: &ServerId| *id != my_id && self.present().all(|(voter, _)| voter != *id);
         quorum.voters().filter(is_absent).map(|id| id.0).collect()
     }
 
@@ -171,25 +182,27 @@ impl Reports {
 
     /// Returns whether the other voters, including the absent ones, may be an intact quorum (L5).
     pub(super) fn may_have_intact_quorum(&self, quorum: &QuorumConfig, my_id: ServerId) -> bool {
-        let has_lost = |id| (self.present()).any(|(voter, it)| voter == id && it.may_have_lost_log);
+        let has_lost = |id| {
+            self.present()
+                .any(|(voter, report)| voter == id && report.may_have_lost_log)
+        };
         quorum.is_quorum(|id| id != my_id && !has_lost(id))
     }
 
     /// Returns whether `voter` is present and intact, and has nothing that `vote` lacks (L6).
     pub(super) fn vouches_for(&self, voter: ServerId, vote: Vote) -> bool {
         let order = |vote: Vote| (vote.peer_epoch, vote.zxid);
-        (self.present()).any(|(id, it)| {
-            id == voter && !it.may_have_lost_log && order(it.history) <= order(vote)
+        self.present().any(|(id, report)| {
+            id == voter && !report.may_have_lost_log && order(report.history) <= order(vote)
         })
     }
 
     /// Returns the epochs that the voters of this ensemble want a forced election to exceed (L6).
     pub(super) fn min_epochs(&self, own: Origin) -> impl Iterator<Item = Epoch> {
-        let related = self
-            .0
+        self.0
             .values()
-            .filter(move |it| !own.conflicts_with(it.origin));
-        related.map(|it| it.min_epoch)
+            .filter(move |report| !own.conflicts_with(report.origin))
+            .map(|report| report.min_epoch)
     }
 
     /// Returns the highest zxid that a voter has logged and then lost, if `newest` lacks it (L2).
@@ -197,8 +210,10 @@ impl Reports {
         let related = self
             .0
             .values()
-            .filter(|it| !own.origin.conflicts_with(it.origin));
-        let known = related.fold(own.last_known_zxid, |max, it| max.max(it.last_known_zxid));
+            .filter(|report| !own.origin.conflicts_with(report.origin));
+        let known = related.fold(own.last_known_zxid, |max, report| {
+            max.max(report.last_known_zxid)
+        });
         // A snapshot can be named after the start of an epoch, which is not a transaction.
         let has_epoch = known.counter() == 0 && newest.peer_epoch >= known.epoch().into();
         (newest.zxid < known && !has_epoch).then_some(known)
@@ -209,8 +224,10 @@ impl Reports {
     /// Returns `None` if its holder cannot lead, or if only an Apache member's vote attests to it.
     /// That vote may be for a member that has since lost its disk.
     pub(super) fn newest_history(&self, quorum: &QuorumConfig, own: Vote) -> Option<Vote> {
-        let histories = self.present().map(|(voter, it)| (voter, it.history));
-        let (voter, newest) = (histories.chain([(own.leader, own)]))
+        let (voter, newest) = self
+            .present()
+            .map(|(voter, report)| (voter, report.history))
+            .chain([(own.leader, own)])
             .filter(|(_, vote)| vote.zxid != Zxid(0) || quorum.can_lead(vote.leader))
             .max_by_key(|(voter, vote)| {
                 let is_eligible = *voter == vote.leader && quorum.can_lead(*voter);

@@ -44,11 +44,11 @@ impl Votes {
 
     /// Returns the members that voted for `leader`, and what they said about their histories.
     pub(super) fn voters_for(&self, leader: ServerId) -> BTreeMap<ServerId, Extension> {
-        let votes = self
-            .0
+        self.0
             .iter()
-            .filter(|(_, received)| received.vote.leader == leader);
-        votes.map(|(member, it)| (*member, it.extension)).collect()
+            .filter(|(_, received)| received.vote.leader == leader)
+            .map(|(member, received)| (*member, received.extension))
+            .collect()
     }
 
     /// Returns the members whose vote matches the vote in `other`.
@@ -60,8 +60,8 @@ impl Votes {
             if received.state == PeerState::Looking || other.state == PeerState::Looking {
                 (received.vote, received.round) == (other.vote, other.round)
             } else {
-                let (one, other) = (received.vote, other.vote);
-                (one.leader, one.peer_epoch) == (other.leader, other.peer_epoch)
+                received.vote.leader == other.vote.leader
+                    && received.vote.peer_epoch == other.vote.peer_epoch
             }
         };
         let supporters = self.0.iter().filter(|(_, received)| agrees(received));
