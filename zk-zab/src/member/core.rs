@@ -105,9 +105,10 @@ impl Core {
         let durable = self.disk.durable();
         Candidate {
             // L1: `currentEpoch` may have outlived the history that it stands for.
-            epoch: match self.may_have_lost_log {
-                true => Epoch::of(durable.last_zxid),
-                false => durable.current_epoch,
+            epoch: if self.may_have_lost_log {
+                Epoch::of(durable.last_zxid)
+            } else {
+                durable.current_epoch
             },
             accepted_epoch: durable.accepted_epoch,
             last_zxid: durable.last_zxid,
@@ -178,7 +179,9 @@ impl Core {
     /// counts as `None`.
     pub(super) fn set_pending_config(&mut self, config: Option<QuorumConfig>) {
         let committed = self.membership.committed.version();
-        let config = config.filter(|it| it.version() > committed).map(Arc::new);
+        let config = config
+            .filter(|config| config.version() > committed)
+            .map(Arc::new);
         if self.membership.pending != config {
             self.membership.pending.clone_from(&config);
             self.write(Write::PendingConfig(config));
@@ -207,7 +210,7 @@ impl Core {
         }
         self.membership
             .pending
-            .take_if(|it| it.version() <= version);
+            .take_if(|pending| pending.version() <= version);
         self.membership.committed = Arc::clone(&config);
         self.write(Write::CommittedConfig(config));
     }
@@ -250,8 +253,10 @@ impl Core {
 
     /// Delivers the committed transactions up to and including `up_to` to the replica.
     pub(super) fn deliver(&mut self, up_to: Zxid) {
-        let committed = self.history.after(self.last_applied);
-        let committed = committed.take_while(|txn| txn.zxid <= up_to);
+        let committed = self
+            .history
+            .after(self.last_applied)
+            .take_while(|txn| txn.zxid <= up_to);
         self.outputs.extend(committed.cloned().map(Output::Deliver));
         self.last_applied = self.last_applied.max(up_to);
         self.history.trim(self.last_applied);
@@ -293,9 +298,10 @@ impl Core {
     /// Ends the role if the disk has hung (B11).
     pub(super) fn check_disk(&self, now: Duration) -> Result<(), EndReason> {
         let timeout = self.timeouts.disk_stall();
-        match !self.disk.is_idle() && self.has_timed_out(now, self.last_disk_progress, timeout) {
-            true => Err(EndReason::DiskStalled { timeout }),
-            false => Ok(()),
+        if !self.disk.is_idle() && self.has_timed_out(now, self.last_disk_progress, timeout) {
+            Err(EndReason::DiskStalled { timeout })
+        } else {
+            Ok(())
         }
     }
 

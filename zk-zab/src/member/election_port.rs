@@ -26,17 +26,19 @@ impl Member {
         if matches!(self.phase, Phase::Draining) {
             self.report_history(now, notification);
         }
-        let (core, election) = (&self.core, &self.election);
+        let core = &self.core;
+        let election = &self.election;
         let result = match &mut self.phase {
             Phase::Leading(leader) => {
                 leader.on_notification(core, now, from, notification);
                 // Round 0 marks a probe, whose sender has not started a new election.
                 let is_looking = notification.state == PeerState::Looking && notification.round > 0;
-                match is_looking && election.has_voted_for_leader(from) {
-                    true => leader.on_supporter_looking(core, now),
-                    false => Ok(()),
-                }
-                .and_then(|()| leader.check_support(core, election))
+                let waiting = if is_looking && election.has_voted_for_leader(from) {
+                    leader.on_supporter_looking(core, now)
+                } else {
+                    Ok(())
+                };
+                waiting.and_then(|()| leader.check_support(core, election))
             }
             Phase::Learning(learner) => {
                 learner.on_notification(core, now, from, notification, election)
@@ -63,7 +65,8 @@ impl Member {
         if peek_version(text) <= core.known_version() || core.origin().conflicts_with(origin) {
             return false;
         }
-        let Some(config) = decode_config(text).filter(|it| it.version() > core.known_version())
+        let Some(config) =
+            decode_config(text).filter(|config| config.version() > core.known_version())
         else {
             return false;
         };

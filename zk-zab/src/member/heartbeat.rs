@@ -18,6 +18,8 @@ use super::Core;
 
 /// The packet type, far from Apache ZooKeeper's. Apache members never receive it.
 const HEARTBEAT: PacketKind = PacketKind(0x7a6b);
+/// A peer counts as quiet, and is probed, after this fraction of the time that makes it silent.
+const QUIET_DIVISOR: u32 = 2;
 
 /// Returns a heartbeat. Its zxid is 1 if the sender has made progress since the previous one.
 pub(super) fn heartbeat(has_progress: bool) -> QuorumMessage {
@@ -59,7 +61,7 @@ impl Activity {
         let Some(silence) = core.timeouts.silence() else {
             return false;
         };
-        now.saturating_sub(self.last_recv) >= silence / 2
+        now.saturating_sub(self.last_recv) >= silence / QUIET_DIVISOR
     }
 
     /// Returns whether the peer has sent nothing for the peer timeout.

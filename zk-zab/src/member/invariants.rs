@@ -29,7 +29,10 @@ impl Member {
         );
         let membership = &core.membership;
         assert!(
-            (membership.pending.iter()).all(|it| it.version() > membership.committed.version()),
+            membership
+                .pending
+                .iter()
+                .all(|pending| pending.version() > membership.committed.version()),
             "the pending configuration is not later than the committed one"
         );
         if self.role() == Role::Looking {
@@ -54,7 +57,8 @@ impl Member {
 
 impl Core {
     fn check_safety(&self) {
-        let (durable, planned) = (self.disk.durable(), self.disk.planned());
+        let durable = self.disk.durable();
+        let planned = self.disk.planned();
         assert!(
             durable.accepted_epoch <= planned.accepted_epoch
                 && durable.current_epoch <= planned.current_epoch
@@ -63,13 +67,15 @@ impl Core {
         );
         // TRUNC may name a zxid that no transaction has, such as the start of an epoch. The disk
         // state and the replica then take that zxid, while the history ends before it.
-        let (last, truncated) = (self.history.last_zxid(), self.disk.last_truncation());
+        let last = self.history.last_zxid();
+        let truncated = self.disk.last_truncation();
         assert!(
             planned.last_zxid == last || planned.last_zxid == truncated && last < truncated,
             "the history ends at {last}, but the log ends at {}",
             planned.last_zxid
         );
-        let (base, applied) = (self.history.base_zxid(), self.last_applied);
+        let base = self.history.base_zxid();
+        let applied = self.last_applied;
         assert!(
             base <= applied && applied <= last.max(truncated),
             "the last applied zxid {applied} is outside the history from {base} to {last}"

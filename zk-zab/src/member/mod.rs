@@ -352,7 +352,8 @@ impl Member {
         }
         self.held_learners = leader.take_learners();
         self.next_heartbeat = now;
-        (core.outputs).push_back(Output::RoleEnded(EndReason::Restoring));
+        core.outputs
+            .push_back(Output::RoleEnded(EndReason::Restoring));
         self.end_role();
         let core = &mut self.core;
         if min_epoch > core.disk.planned().accepted_epoch {
@@ -392,7 +393,8 @@ impl Member {
             self.next_heartbeat = now.saturating_add(self.core.timeouts.ping_interval());
         }
         self.election.tick(now);
-        let (core, election) = (&mut self.core, &mut self.election);
+        let core = &mut self.core;
+        let election = &mut self.election;
         let result = match &mut self.phase {
             Phase::Leading(leader) => leader.tick(core, now, election),
             Phase::Learning(learner) => learner.tick(core, now, election),

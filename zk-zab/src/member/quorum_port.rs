@@ -90,8 +90,11 @@ impl Member {
         match &self.phase {
             Phase::Learning(learner) if learner.is_connected(conn_id) => {
                 let packet = message.to_packet();
-                let (packet, zxid) = (packet.kind, packet.zxid);
-                self.advance_or_end_role(now, Err(EndReason::MalformedTxn { packet, zxid }));
+                let reason = EndReason::MalformedTxn {
+                    packet: packet.kind,
+                    zxid: packet.zxid,
+                };
+                self.advance_or_end_role(now, Err(reason));
             }
             // Only a learner accepts transactions, so the packet is rejected like a valid one.
             _ => self.on_message(now, conn_id, message),

@@ -5,6 +5,17 @@ use std::time::Duration;
 const MIN_PING_INTERVAL: Duration = Duration::from_micros(500);
 const MAX_PING_INTERVAL: Duration = Duration::from_millis(300);
 const MAX_EPOCH_BACKOFF: Duration = Duration::from_secs(3);
+/// A partial partition can spoil a few elections, so the wait for a quorum stays short for this
+/// many failures.
+const FAILURES_BEFORE_BACKOFF: u32 = 3;
+/// The epoch backoff is at most this fraction of `initLimit`, after which the learners give up.
+const EPOCH_BACKOFF_DIVISOR: u32 = 2;
+/// A suspicion lasts this multiple of the candidate's first wait for a quorum, to outlast it.
+const SUSPICION_FACTOR: u32 = 2;
+/// Apache ZooKeeper's leader pings this often.
+const PINGS_PER_TICK: u32 = 2;
+/// A peer misses this many heartbeats before it counts as silent.
+const PINGS_PER_SILENCE: u32 = 4;
 
 /// The quorum timeouts, as configured in `zoo.cfg`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,7 +82,7 @@ impl Timeouts {
         let Some(silence) = self.silence() else {
             return self.init();
         };
-        let factor = 2u32.saturating_pow(failures.saturating_sub(3));
+        let factor = 2u32.saturating_pow(failures.saturating_sub(FAILURES_BEFORE_BACKOFF));
         let wait = silence.saturating_mul(factor);
         wait.min(self.init()).max(silence)
     }
@@ -79,20 +90,22 @@ impl Timeouts {
     /// Returns how long a leader whose terms keep failing waits before it proposes an epoch (P13).
     /// Its learners give up after `initLimit`.
     pub(super) fn epoch_backoff(&self) -> Duration {
-        MAX_EPOCH_BACKOFF.min(self.init() / 2)
+        MAX_EPOCH_BACKOFF.min(self.init() / EPOCH_BACKOFF_DIVISOR)
     }
 
     /// Returns how long an election avoids a candidate that failed to lead (E18). It outlasts that
     /// candidate's wait for a quorum, which may hold up some voters.
     pub(super) fn suspicion(&self) -> Duration {
-        self.quorum_wait(0).saturating_mul(2)
+        self.quorum_wait(0).saturating_mul(SUSPICION_FACTOR)
     }
 
     /// Returns the interval between PINGs, and between heartbeats (B6).
     pub(super) fn ping_interval(&self) -> Duration {
-        let mut interval = self.tick_time / 2;
+        let mut interval = self.tick_time / PINGS_PER_TICK;
         if let Some(silence) = self.silence() {
-            interval = interval.min(silence / 4).min(MAX_PING_INTERVAL);
+            interval = interval
+                .min(silence / PINGS_PER_SILENCE)
+                .min(MAX_PING_INTERVAL);
         }
         interval.max(MIN_PING_INTERVAL)
     }

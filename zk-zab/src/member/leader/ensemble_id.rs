@@ -49,14 +49,22 @@ impl Leader {
     /// crashed before storing it, or synced from an Apache leader after losing their disks.
     fn unanimous_id(&self, core: &Core) -> Option<EnsembleId> {
         let is_synced = |id| {
-            self.learner_matches(id, |it| {
-                it.has_extensions && it.state >= LearnerState::Synced
+            self.learner_matches(id, |learner| {
+                learner.has_extensions && learner.state >= LearnerState::Synced
             })
         };
-        if !(core.membership.voters().into_iter()).all(|id| id == core.my_id || is_synced(id)) {
+        if !core
+            .membership
+            .voters()
+            .into_iter()
+            .all(|id| id == core.my_id || is_synced(id))
+        {
             return None;
         }
-        let mut ids = self.learners.values().filter_map(|it| it.ensemble_id);
+        let mut ids = self
+            .learners
+            .values()
+            .filter_map(|learner| learner.ensemble_id);
         match ids.next() {
             Some(id) => ids.all(|other| other == id).then_some(id),
             None => Some(EnsembleId::new(core.ensemble_id_seed, false)),

@@ -118,9 +118,10 @@ impl Leader {
     ///
     /// P5: a non-voter that accepted a failed attempt's epoch could be ahead of the next leader.
     fn leader_info_stage(core: &Core, id: Option<ServerId>) -> Stage {
-        match core.is_voter(id) {
-            true => Stage::AwaitAckEpoch,
-            false => Stage::AwaitNewLeaderAck,
+        if core.is_voter(id) {
+            Stage::AwaitAckEpoch
+        } else {
+            Stage::AwaitNewLeaderAck
         }
     }
 

@@ -4,7 +4,8 @@ use super::{Core, Leader, LearnerState, Stage};
 
 impl Leader {
     pub(in super::super) fn check_invariants(&self, core: &Core) {
-        let (durable, planned) = (core.disk.durable(), core.disk.planned());
+        let durable = core.disk.durable();
+        let planned = core.disk.planned();
         let is_broadcasting = self.stage == Stage::Broadcasting;
         assert!(
             self.stage == Stage::AwaitFollowerInfo || planned.accepted_epoch == self.epoch,

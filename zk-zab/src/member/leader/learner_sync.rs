@@ -56,8 +56,10 @@ impl Leader {
         peer_last_zxid: Zxid,
     ) {
         let learner = &self.learners[&conn_id];
-        let (id, wants_snapshot) = (learner.id, learner.wants_snapshot);
-        let resync = id.and_then(|id| self.pending_resyncs.get(&id).copied());
+        let wants_snapshot = learner.wants_snapshot;
+        let resync = learner
+            .id
+            .and_then(|id| self.pending_resyncs.get(&id).copied());
         match resync {
             // H8: continue a pending two-step resync.
             Some(PendingResync::Snapshot) => self.send_snapshot(core, conn_id),

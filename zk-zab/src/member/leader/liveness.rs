@@ -55,7 +55,11 @@ impl Leader {
         notification: &Notification,
     ) {
         if notification.state == PeerState::Following && notification.vote.leader == core.my_id {
-            for learner in self.learners.values_mut().filter(|it| it.id == Some(from)) {
+            for learner in self
+                .learners
+                .values_mut()
+                .filter(|learner| learner.id == Some(from))
+            {
                 learner.activity.last_recv = now;
             }
         }
@@ -68,19 +72,22 @@ impl Leader {
         now: Duration,
         election: &mut Election,
     ) -> Result<(), EndReason> {
-        let is_silent = |it: &LearnerHandler| it.has_extensions && it.activity.is_silent(core, now);
+        let is_silent = |learner: &LearnerHandler| {
+            learner.has_extensions && learner.activity.is_silent(core, now)
+        };
         if core
             .membership
             .is_quorum(|id| self.learner_matches(id, is_silent))
         {
             return Err(EndReason::QuorumLost { epoch: self.epoch });
         }
-        let followers = self
+        let quiet: Vec<_> = self
             .learners
             .values()
-            .filter(|it| it.is_follower && it.has_extensions);
-        let quiet = followers.filter(|it| it.activity.is_quiet(core, now));
-        let quiet: Vec<_> = quiet.filter_map(|it| it.id).collect();
+            .filter(|learner| learner.is_follower && learner.has_extensions)
+            .filter(|learner| learner.activity.is_quiet(core, now))
+            .filter_map(|learner| learner.id)
+            .collect();
         if !quiet.is_empty() && core.take_probe_turn(now) {
             quiet.into_iter().for_each(|id| election.probe(id));
         }
@@ -95,9 +102,10 @@ impl Leader {
     ) -> Result<(), EndReason> {
         let waited = now.saturating_sub(self.elected_at);
         let is_overdue = core.timeouts.max_epoch_wait.is_some_and(|max| waited > max);
-        match self.stage == Stage::AwaitFollowerInfo && is_overdue {
-            true => Err(EndReason::MaxEpochWaitExceeded),
-            false => Ok(()),
+        if self.stage == Stage::AwaitFollowerInfo && is_overdue {
+            Err(EndReason::MaxEpochWaitExceeded)
+        } else {
+            Ok(())
         }
     }
 
@@ -108,9 +116,10 @@ impl Leader {
         election: &Election,
     ) -> Result<(), EndReason> {
         let may_join = |id| !election.has_moved_on(id) || self.learner_matches(id, |_| true);
-        match self.stage == Stage::Broadcasting || core.membership.is_quorum(may_join) {
-            true => Ok(()),
-            false => Err(EndReason::VotersMovedOn),
+        if self.stage == Stage::Broadcasting || core.membership.is_quorum(may_join) {
+            Ok(())
+        } else {
+            Err(EndReason::VotersMovedOn)
         }
     }
 
@@ -151,9 +160,10 @@ impl Leader {
             return Err(EndReason::NoQuorumConnected { timeout });
         }
         // P10: `initLimit` bounds the time without progress.
-        match core.has_timed_out(now, self.last_progress, core.timeouts.init()) {
-            true => Err(EndReason::QuorumTimedOut),
-            false => Ok(()),
+        if core.has_timed_out(now, self.last_progress, core.timeouts.init()) {
+            Err(EndReason::QuorumTimedOut)
+        } else {
+            Ok(())
         }
     }
 
@@ -173,9 +183,10 @@ impl Leader {
         }
         let since = self.last_caught_up.max(core.last_disk_progress);
         let timeout = core.timeouts.sync();
-        match core.has_timed_out(now, since, timeout) {
-            true => Err(EndReason::DiskStalled { timeout }),
-            false => Ok(()),
+        if core.has_timed_out(now, since, timeout) {
+            Err(EndReason::DiskStalled { timeout })
+        } else {
+            Ok(())
         }
     }
 
@@ -229,9 +240,10 @@ impl LearnerHandler {
         {
             return Some(DropReason::Silent { timeout });
         }
-        let limit = match is_synced {
-            true => timeouts.sync(),
-            false => timeouts.init(),
+        let limit = if is_synced {
+            timeouts.sync()
+        } else {
+            timeouts.init()
         };
         if is_broadcasting && let Some(timeout) = expired(self.activity.last_progress, limit) {
             return Some(DropReason::NoProgress { timeout });

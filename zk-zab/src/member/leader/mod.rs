@@ -136,9 +136,13 @@ impl Leader {
 
     /// Forgets the learners that run `zk-zab`, without closing their connections.
     pub(super) fn take_learners(&mut self) -> Vec<QuorumConnId> {
-        let learners = self.learners.iter().filter(|(_, it)| it.has_extensions);
-        let conn_ids = learners.map(|(conn_id, _)| *conn_id).collect();
-        self.learners.retain(|_, it| !it.has_extensions);
+        let conn_ids = self
+            .learners
+            .iter()
+            .filter(|(_, learner)| learner.has_extensions)
+            .map(|(conn_id, _)| *conn_id)
+            .collect();
+        self.learners.retain(|_, learner| !learner.has_extensions);
         conn_ids
     }
 
@@ -216,9 +220,11 @@ impl Leader {
             .learners
             .values()
             .filter(|learner| learner.state == LearnerState::Serving);
-        let (followers, observers): (Vec<_>, Vec<_>) = serving.partition(|it| it.is_follower);
-        let (voters, non_voters): (Vec<_>, Vec<_>) =
-            followers.into_iter().partition(|it| core.is_voter(it.id));
+        let (followers, observers): (Vec<_>, Vec<_>) =
+            serving.partition(|learner| learner.is_follower);
+        let (voters, non_voters): (Vec<_>, Vec<_>) = followers
+            .into_iter()
+            .partition(|learner| core.is_voter(learner.id));
         let lag = |learner: &&LearnerHandler| core.history.after(learner.last_acked).len() as u64;
         LearnerStats {
             learners: self.learners.len(),
@@ -231,9 +237,10 @@ impl Leader {
     }
 
     pub(super) fn synced_observers(&self) -> impl Iterator<Item = ServerId> {
-        let observers = self.learners.values().filter(|it| !it.is_follower);
-        let synced = observers.filter(|it| it.state == LearnerState::Serving);
-        synced.filter_map(|it| it.id)
+        self.learners
+            .values()
+            .filter(|learner| !learner.is_follower && learner.state == LearnerState::Serving)
+            .filter_map(|learner| learner.id)
     }
 
     /// Returns whether there is a quorum consisting of the leader and the learners that match
@@ -336,13 +343,17 @@ impl Leader {
     }
 
     fn learner_mut(&mut self, conn_id: QuorumConnId) -> &mut LearnerHandler {
-        (self.learners.get_mut(&conn_id)).expect("the learner is connected")
+        self.learners
+            .get_mut(&conn_id)
+            .expect("the learner is connected")
     }
 
     fn conn_ids_where(&self, predicate: impl Fn(LearnerState) -> bool) -> Vec<QuorumConnId> {
-        let matching = self.learners.iter();
-        let matching = matching.filter(|(_, learner)| predicate(learner.state));
-        matching.map(|(conn_id, _)| *conn_id).collect()
+        self.learners
+            .iter()
+            .filter(|(_, learner)| predicate(learner.state))
+            .map(|(conn_id, _)| *conn_id)
+            .collect()
     }
 
     /// Advances the leader through its stages until it has to wait for a disk write or a reply from
@@ -446,7 +457,12 @@ impl Leader {
     /// the remaining proposals need a different quorum.
     fn commit(&mut self, core: &mut Core) -> bool {
         let acked = self.quorum_acked_zxid(core);
-        if (core.membership.pending.as_ref()).is_some_and(|it| it.version() <= acked) {
+        if core
+            .membership
+            .pending
+            .as_ref()
+            .is_some_and(|pending| pending.version() <= acked)
+        {
             self.start_activation(core);
         }
         let (commit_zxid, next_leader) = match self.activation {

@@ -56,7 +56,9 @@ impl Leader {
     pub(super) fn is_stored_by_quorum(&self, core: &Core, activation: Activation) -> bool {
         core.membership.is_quorum(|id| {
             id == core.my_id && core.disk.is_durable(activation.ticket)
-                || self.learner_matches(id, |it| it.last_pong_round >= activation.ping_round)
+                || self.learner_matches(id, |learner| {
+                    learner.last_pong_round >= activation.ping_round
+                })
         })
     }
 
@@ -65,7 +67,7 @@ impl Leader {
         // A follower that has just been demoted is about to reconnect as an observer.
         let is_synced = |id| {
             !core.membership.is_observer(id)
-                && self.learner_matches(id, |it| it.state == LearnerState::Serving)
+                && self.learner_matches(id, |learner| learner.state == LearnerState::Serving)
         };
         config.is_quorum(|id| id == core.my_id || is_synced(id))
     }
@@ -105,7 +107,9 @@ impl Leader {
                 .any(|id| id != core.my_id && next.can_lead(id))
         };
         self.successor.is_some()
-            || (self.activation).is_some_and(|it| it.next_leader != core.my_id)
+            || self
+                .activation
+                .is_some_and(|activation| activation.next_leader != core.my_id)
             || core.membership.pending_displaces(core.my_id) && has_other_candidate()
     }
 
@@ -116,7 +120,8 @@ impl Leader {
         }
         let next = core.membership.latest();
         let preference = |id: &ServerId| {
-            let has_history = self.learner_matches(*id, |it| it.last_acked >= next.version());
+            let has_history =
+                self.learner_matches(*id, |learner| learner.last_acked >= next.version());
             // A member whose address changes must first bind its new port.
             let is_ready = !core.membership.pending_displaces(*id)
                 || core.membership.committed.member(*id).is_none();
@@ -131,8 +136,9 @@ impl Leader {
     /// Returns whether a displaced leader has sent the activation to its serving learners.
     pub(in super::super) fn has_handed_off(&self) -> bool {
         self.successor.is_some()
-            && (self.learners.values())
-                .all(|it| it.state != LearnerState::Serving || !it.outbox.has_unsent_commits())
+            && self.learners.values().all(|learner| {
+                learner.state != LearnerState::Serving || !learner.outbox.has_unsent_commits()
+            })
     }
 
     /// Sends a `zk-zab` learner the configurations that it needs for the history that follows.

@@ -112,8 +112,7 @@ impl Leader {
         } else {
             self.required_round = self.ping_round + 1;
         }
-        while let Some(PendingRequest::Sync(from, token)) = self.pending_requests.front() {
-            let (from, token) = (*from, *token);
+        while let Some(&PendingRequest::Sync(from, token)) = self.pending_requests.front() {
             self.pending_requests.pop_front();
             let sync = PendingSync {
                 token,
@@ -130,9 +129,14 @@ impl Leader {
 
     /// Returns the number of syncs that wait for a proposal, a commit or a round of PINGs.
     pub(super) fn pending_syncs(&self) -> usize {
-        let requests = self.pending_requests.iter();
-        let queued = requests.filter(|it| matches!(it, PendingRequest::Sync(..)));
-        let forwarded = self.learners.values().map(|it| it.outbox.pending_syncs());
+        let queued = self
+            .pending_requests
+            .iter()
+            .filter(|request| matches!(request, PendingRequest::Sync(..)));
+        let forwarded = self
+            .learners
+            .values()
+            .map(|learner| learner.outbox.pending_syncs());
         queued.count() + self.local_syncs.len() + forwarded.sum::<usize>()
     }
 

@@ -152,9 +152,10 @@ impl Learner {
         }
         let leaderless = self.leaderless.get_or_insert_with(|| [core.my_id].into());
         let is_agreed = core.membership.is_quorum(|id| leaderless.contains(&id));
-        match is_agreed || self.stage < SyncStage::Following {
-            true => Err(self.timed_out()),
-            false => Ok(()),
+        if is_agreed || self.stage < SyncStage::Following {
+            Err(self.timed_out())
+        } else {
+            Ok(())
         }
     }
 
@@ -197,7 +198,8 @@ impl Learner {
         notification: &Notification,
         election: &Election,
     ) -> Result<(), EndReason> {
-        let (is_leader, state) = (from == self.leader, notification.state);
+        let is_leader = from == self.leader;
+        let state = notification.state;
         // E17: the leader will never accept this connection.
         if is_leader && self.is_before_leader_info() && election.has_moved_on(from) {
             return Err(EndReason::LeaderMovedOn { leader: from });
@@ -213,7 +215,9 @@ impl Learner {
         let Some(leaderless) = &mut self.leaderless else {
             return Ok(());
         };
-        leaderless.extend(has_lost_leader.then_some(from));
+        if has_lost_leader {
+            leaderless.insert(from);
+        }
         self.check_silence(core, now)
     }
 
@@ -248,9 +252,10 @@ impl Learner {
             // P9: advertise our protocol extensions.
             extension: Extension::with_origin(core.origin()).encode(),
         };
-        let message = match self.is_observer {
-            true => QuorumMessage::ObserverInfo(accepted, info),
-            false => QuorumMessage::FollowerInfo(accepted, info),
+        let message = if self.is_observer {
+            QuorumMessage::ObserverInfo(accepted, info)
+        } else {
+            QuorumMessage::FollowerInfo(accepted, info)
         };
         core.send(self.conn_id, message);
     }
@@ -450,9 +455,10 @@ impl Learner {
                     // sessions.
                     let pong = QuorumMessage::Pong(zxid, core.take_touched_sessions());
                     // R11: the reply confirms that the announced configuration is durable.
-                    match core.disk.is_durable(self.config_ticket) {
-                        true => core.send(self.conn_id, pong),
-                        false => self.pending_acks.push_back((self.config_ticket, pong)),
+                    if core.disk.is_durable(self.config_ticket) {
+                        core.send(self.conn_id, pong);
+                    } else {
+                        self.pending_acks.push_back((self.config_ticket, pong));
                     }
                 }
                 Ok(())
@@ -488,10 +494,10 @@ impl Learner {
     /// Returns the leader's ensemble id, or an error if its history conflicts with ours (O4).
     fn check_origin(&self, core: &Core, extension: &[u8]) -> Result<Option<EnsembleId>, EndReason> {
         let theirs = Extension::decode(extension).unwrap_or_default().origin;
-        let (leader, ours) = (self.leader, core.origin());
+        let ours = core.origin();
         if ours.conflicts_with(theirs) {
             return Err(EndReason::ForeignLeader {
-                leader,
+                leader: self.leader,
                 theirs,
                 ours,
             });
@@ -515,7 +521,8 @@ impl Learner {
     /// set to -1.
     fn on_leader_info(&mut self, core: &mut Core, epoch: Epoch) -> Result<(), EndReason> {
         let durable = core.disk.durable();
-        let (leader, accepted) = (self.leader, durable.accepted_epoch);
+        let leader = self.leader;
+        let accepted = durable.accepted_epoch;
         if epoch < accepted {
             return Err(EndReason::StaleEpoch {
                 leader,
@@ -526,7 +533,8 @@ impl Learner {
         if epoch > Epoch::MAX {
             return Err(EndReason::EpochOutOfRange { leader, epoch });
         }
-        let (mut last_zxid, mut current_epoch) = (durable.last_zxid, None);
+        let mut last_zxid = durable.last_zxid;
+        let mut current_epoch = None;
         if epoch > accepted {
             core.write(Write::AcceptedEpoch(epoch));
             current_epoch = Some(core.candidate().epoch.0.cast_signed());
@@ -635,7 +643,8 @@ impl Learner {
 
     /// Logs the transaction from a PROPOSAL or INFORM packet.
     fn append(&mut self, core: &mut Core, packet: PacketKind, txn: Txn) -> Result<(), EndReason> {
-        let (zxid, last_zxid) = (txn.zxid, core.history.last_zxid());
+        let zxid = txn.zxid;
+        let last_zxid = core.history.last_zxid();
         if !is_successor(last_zxid, zxid) {
             let reason = EndReason::OutOfOrderTxn {
                 packet,
@@ -723,10 +732,11 @@ impl Learner {
     /// Commits `zxid`, which must be the oldest uncommitted proposal (B5).
     fn commit(&mut self, core: &mut Core, zxid: Zxid) -> Result<(), EndReason> {
         let mut uncommitted = core.history.after(self.last_committed);
-        let is_expected = match self.leader_has_extensions {
+        let is_expected = if self.leader_has_extensions {
             // B9: a COMMIT from a `zk-zab` leader covers all proposals up to its zxid.
-            true => zxid > self.last_committed && core.history.contains(zxid),
-            false => uncommitted.next().is_some_and(|next| next.zxid == zxid),
+            zxid > self.last_committed && core.history.contains(zxid)
+        } else {
+            uncommitted.next().is_some_and(|next| next.zxid == zxid)
         };
         if !is_expected {
             let reason = EndReason::OutOfOrderCommit {

@@ -28,9 +28,10 @@ impl Learner {
             return Ok(Some(config));
         }
         // E16: a static member would vote with outdated quorums.
-        match core.accept_if_equivalent(&config) {
-            true => Ok(None),
-            false => Err(EndReason::ReconfigDisabled { leader }),
+        if core.accept_if_equivalent(&config) {
+            Ok(None)
+        } else {
+            Err(EndReason::ReconfigDisabled { leader })
         }
     }
 
@@ -88,9 +89,10 @@ impl Learner {
         let is_outstanding = is_proposed(version) && version > self.last_committed;
         self.has_initial_config = config.is_some() && !is_outstanding;
         core.set_pending_config(config);
-        match is_proposed(core.history.last_zxid()) {
-            true => self.commit_initial_config(core),
-            false => Ok(()),
+        if is_proposed(core.history.last_zxid()) {
+            self.commit_initial_config(core)
+        } else {
+            Ok(())
         }
     }
 
@@ -104,9 +106,10 @@ impl Learner {
         let is_displaced =
             !self.leader_has_extensions && core.membership.pending_displaces(self.leader);
         core.commit_pending_config();
-        match is_displaced {
-            true => Err(core.reconfigured()),
-            false => Ok(()),
+        if is_displaced {
+            Err(core.reconfigured())
+        } else {
+            Ok(())
         }
     }
 
