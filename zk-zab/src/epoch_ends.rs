@@ -52,8 +52,8 @@ impl EpochEnds {
 
 impl fmt::Display for EpochEnds {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let zxids = self.0.iter().map(|zxid| format!("{:x}", zxid.0));
-        f.write_str(&Vec::from_iter(zxids).join(","))
+        let zxids: Vec<_> = self.0.iter().map(|zxid| format!("{:x}", zxid.0)).collect();
+        f.write_str(&zxids.join(","))
     }
 }
 

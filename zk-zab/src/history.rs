@@ -3,6 +3,7 @@
 //! This module also decides whether to sync a learner with DIFF, TRUNC or SNAP.
 
 use std::collections::{VecDeque, vec_deque};
+use std::ops::Range;
 
 use bytes::Bytes;
 use zk_proto::txn::{self, decode_txn};
@@ -17,6 +18,8 @@ const MAX_RETAINED_TXNS: usize = 500;
 /// The maximum total size of the transactions kept in memory. Older transactions are read from disk
 /// in chunks.
 const MAX_RETAINED_BYTES: usize = 16 << 20;
+/// The opcode is the last field of the 32-byte transaction header.
+const OPCODE_RANGE: Range<usize> = 28..32;
 
 /// A serialized transaction, as stored in the log and sent in a PROPOSAL.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,8 +33,7 @@ pub struct Txn {
 impl Txn {
     /// Returns whether this is a reconfig, without decoding it.
     pub(crate) fn is_reconfig(&self) -> bool {
-        // The opcode is the last field of the 32-byte header.
-        self.bytes.get(28..32) == Some(&OpCode::RECONFIG.0.to_be_bytes())
+        self.bytes.get(OPCODE_RANGE) == Some(&OpCode::RECONFIG.0.to_be_bytes())
     }
 
     /// Returns the configuration that a well-formed reconfig proposes.

@@ -125,31 +125,43 @@ impl MemberConfig {
         let is_loopback = |host: &str| {
             host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
         };
-        let mut remote = (self.addresses()).filter(|it| !is_wildcard(it.0) && !is_loopback(it.0));
-        remote.any(|address| other.addresses().any(|it| it == address))
+        self.addresses()
+            .filter(|(host, _)| !is_wildcard(host) && !is_loopback(host))
+            .any(|address| {
+                other
+                    .addresses()
+                    .any(|other_address| other_address == address)
+            })
     }
 
     /// Returns why this line may not work in a configuration with `members`, which include it.
     #[must_use]
     pub fn warning(&self, members: &[Self]) -> Option<&'static str> {
-        let same_host = members.iter().filter(|it| it.host == self.host);
-        let ports: Vec<_> = same_host.flat_map(Self::addresses).map(|it| it.1).collect();
-        let is_reused = |(_, port)| ports.iter().filter(|it| **it == port).count() > 1;
+        let ports: Vec<_> = members
+            .iter()
+            .filter(|member| member.host == self.host)
+            .flat_map(Self::addresses)
+            .map(|(_, port)| port)
+            .collect();
+        let is_reused = |(_, port)| ports.iter().filter(|other| **other == port).count() > 1;
         if self.has_wildcard_host() {
             Some("has a wildcard host, which only members on the same machine can reach")
         } else if (self.quorum_port == 0) != (self.election_port == 0) {
             Some("has port 0, which no member can reach")
         } else {
-            (self.addresses().any(is_reused)).then_some("has a port that its host uses twice")
+            self.addresses()
+                .any(is_reused)
+                .then_some("has a port that its host uses twice")
         }
     }
 }
 
 impl fmt::Display for MemberConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let role = match self.is_observer {
-            true => "observer",
-            false => "participant",
+        let role = if self.is_observer {
+            "observer"
+        } else {
+            "participant"
         };
         write!(f, "{}:{}:{role}", self.quorum_address(), self.election_port)?;
         match &self.client_address {
@@ -179,8 +191,9 @@ fn split_host(text: &str) -> Option<(&str, &str)> {
 
 /// Formats `host:port`, with brackets around an IPv6 address.
 pub fn join_host(host: &str, port: u16) -> String {
-    match host.contains(':') && !host.starts_with('[') {
-        true => format!("[{host}]:{port}"),
-        false => format!("{host}:{port}"),
+    if host.contains(':') && !host.starts_with('[') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
     }
 }

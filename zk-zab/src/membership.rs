@@ -12,6 +12,8 @@ use crate::quorum_config::{InvalidConfig, QuorumConfig};
 
 /// The size limit of a requested configuration. Session ids hold the server id in one byte.
 const MAX_MEMBERS: usize = 255;
+/// In a reconfig request, matches every version of the configuration.
+const ANY_VERSION: i64 = -1;
 
 /// A member's view of its ensemble.
 ///
@@ -104,7 +106,8 @@ impl Membership {
     /// Returns whether `leader` cannot keep leading once the pending configuration is active.
     pub(crate) fn pending_displaces(&self, leader: ServerId) -> bool {
         let address = |config: &QuorumConfig| Some(config.member(leader)?.quorum_address());
-        (self.pending.as_ref())
+        self.pending
+            .as_ref()
             .is_some_and(|next| !next.can_lead(leader) || address(next) != address(&self.committed))
     }
 
@@ -114,7 +117,7 @@ impl Membership {
         request: &ReconfigRequest<'_>,
     ) -> Result<QuorumConfig, ReconfigError> {
         let current = &self.committed;
-        if ![-1, current.version().0].contains(&request.cur_config_id) {
+        if ![ANY_VERSION, current.version().0].contains(&request.cur_config_id) {
             let current = current.version();
             return Err(ReconfigError::BadVersion { current });
         }
@@ -138,16 +141,22 @@ impl Membership {
             return Err(ReconfigError::TooManyMembers);
         }
         // A transport that addresses peers by id has no ports.
-        let has_ports = current.members().iter().any(|it| it.quorum_port != 0);
+        let has_ports = current
+            .members()
+            .iter()
+            .any(|member| member.quorum_port != 0);
         let members = config.members();
-        for member in (members.iter()).filter(|it| current.member(it.id) != Some(it)) {
+        for member in members
+            .iter()
+            .filter(|member| current.member(member.id) != Some(member))
+        {
             if member.id.0 < 0 || has_ports && member.quorum_port == member.election_port {
                 return Err(ReconfigError::BadMember);
             }
-            let mut others = members.iter().filter(|it| it.id != member.id);
+            let mut others = members.iter().filter(|other| other.id != member.id);
             // Like Apache ZooKeeper, check only an incremental change.
             if request.new_members.as_str().is_none()
-                && let Some(other) = others.find(|it| it.shares_remote_address_with(member))
+                && let Some(other) = others.find(|other| other.shares_remote_address_with(member))
             {
                 return Err(ReconfigError::DuplicateAddress(other.id, member.id));
             }

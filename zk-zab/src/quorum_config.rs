@@ -130,7 +130,10 @@ impl QuorumConfig {
     }
 
     fn from_members(members: impl IntoIterator<Item = MemberConfig>) -> Self {
-        let members: BTreeMap<_, _> = members.into_iter().map(|it| (it.id, it)).collect();
+        let members: BTreeMap<_, _> = members
+            .into_iter()
+            .map(|member| (member.id, member))
+            .collect();
         let voter = Voter {
             group: 0,
             weight: 1,
@@ -225,14 +228,19 @@ impl FromStr for QuorumConfig {
     type Err = InvalidConfig;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (mut members, mut version) = (Vec::new(), 0);
-        let (mut groups, mut weights) = (BTreeMap::new(), BTreeMap::new());
-        let lines = properties::parse(text).map_err(|it| InvalidConfig::Malformed(it.line))?;
+        let mut members = Vec::new();
+        let mut version = 0;
+        let mut groups = BTreeMap::new();
+        let mut weights = BTreeMap::new();
+        let lines =
+            properties::parse(text).map_err(|error| InvalidConfig::Malformed(error.line))?;
         for line in lines {
             let value = line.value.trim();
             let mut parse = || {
                 if line.key == "version" {
-                    version = i64::from_str_radix(value, 16).ok().filter(|it| *it >= 0)?;
+                    version = i64::from_str_radix(value, 16)
+                        .ok()
+                        .filter(|version| *version >= 0)?;
                     return Some(());
                 }
                 let (kind, id) = line.key.split_once('.')?;
@@ -243,7 +251,9 @@ impl FromStr for QuorumConfig {
                         let ids = value.split(':').map(|id| id.trim().parse().ok());
                         groups.insert(id, ids.collect::<Option<_>>()?);
                     }
-                    "weight" => drop(weights.insert(id, value.parse().ok()?)),
+                    "weight" => {
+                        weights.insert(id, value.parse().ok()?);
+                    }
                     _ => return None,
                 }
                 Some(())
