@@ -242,9 +242,10 @@ impl Notification {
         };
         // Like Apache ZooKeeper, read the version only if more data follows it.
         let has_config = reader.remaining() > 4 && reader.int("version")? >= Self::VERSION;
-        let config = match has_config {
-            true => reader.buffer("config")?,
-            false => None,
+        let config = if has_config {
+            reader.buffer("config")?
+        } else {
+            None
         };
         let extension = match config {
             Some(_) => frame.slice(frame.len() - reader.remaining()..),
