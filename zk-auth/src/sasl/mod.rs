@@ -284,9 +284,10 @@ impl Acceptor {
 }
 
 fn compiled_out(is_kerberos: bool) -> SaslError {
-    let (mechanism, feature) = match is_kerberos {
-        true => ("Kerberos", "kerberos"),
-        false => ("SASL DIGEST-MD5", "sasl"),
+    let (mechanism, feature) = if is_kerberos {
+        ("Kerberos", "kerberos")
+    } else {
+        ("SASL DIGEST-MD5", "sasl")
     };
     SaslError::Rejected(format!(
         "{mechanism} is configured, but this program was built without it; enable the `{feature}` \

@@ -383,9 +383,10 @@ impl File {
     fn parse(&self) -> Result<StoreContents, TlsError> {
         let password = String::from_utf8_lossy(self.password.expose());
         StoreContents::parse(self.contents.expose(), &password).map_err(|error| {
-            self.error(match error == WRONG_PASSWORD && password.is_empty() {
-                true => "the file is encrypted, but no password is set for it",
-                false => &error,
+            self.error(if error == WRONG_PASSWORD && password.is_empty() {
+                "the file is encrypted, but no password is set for it"
+            } else {
+                &error
             })
         })
     }
@@ -450,7 +451,8 @@ impl Stores {
         let read = File::read_crls(&self.settings).map_err(|error| error.message);
         if read != state.last_crl_read {
             let file = read.as_ref().map_err(String::clone);
-            state.crls = file.and_then(|file| parse_crls(file.as_ref()).map_err(|it| it.message));
+            state.crls =
+                file.and_then(|file| parse_crls(file.as_ref()).map_err(|error| error.message));
             match &state.crls {
                 Ok(_) => tracing::info!("reloaded the CRL file"),
                 Err(error) => tracing::error!(

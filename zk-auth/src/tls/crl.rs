@@ -33,7 +33,8 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Vec<Crl>, String> {
                 "CRL {number} has the same issuer as an earlier one; keep only the latest"
             ));
         }
-        let next_update = <CertificateList>::from_der(&der).map(|it| it.tbs_cert_list.next_update);
+        let next_update =
+            <CertificateList>::from_der(&der).map(|list| list.tbs_cert_list.next_update);
         if let Ok(Some(time)) = next_update
             && time.to_unix_duration().as_secs() <= UnixTime::now().as_secs()
         {
@@ -55,8 +56,9 @@ pub(super) fn check_unlisted(trusted: &Certificate, crls: &[Crl]) -> Result<(), 
         let crl = crls.iter().find(|crl| crl.issuer() == issuer.value());
         Ok(crl.is_some_and(|crl| !matches!(crl.find_serial(serial.value()), Ok(None))))
     };
-    match !crls.is_empty() && is_listed().map_err(bad_encoding)? {
-        true => Err(CertificateError::Revoked),
-        false => Ok(()),
+    if !crls.is_empty() && is_listed().map_err(bad_encoding)? {
+        Err(CertificateError::Revoked)
+    } else {
+        Ok(())
     }
 }

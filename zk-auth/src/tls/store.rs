@@ -44,14 +44,17 @@ impl StoreContents {
 fn parse_pem(pem: &str, password: &str) -> Result<StoreContents, String> {
     // Omit the parser's error, which may quote part of a key.
     let certificates = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
-    let certificates: Vec<_> =
-        Result::map_err(certificates, |_| match pem.contains("Proc-Type:") {
-            true => "the key has a Proc-Type header; convert it with `openssl pkcs8 -topk8`",
-            false => "the PEM file is malformed or truncated; copy it again",
-        })?;
-    let key = match pem.contains(ENCRYPTED_KEY_LABEL) {
-        true => Some(decrypt_pem_key(pem, password)?),
-        false => PrivateKeyDer::from_pem_slice(pem.as_bytes()).ok(),
+    let certificates: Vec<_> = Result::map_err(certificates, |_| {
+        if pem.contains("Proc-Type:") {
+            "the key has a Proc-Type header; convert it with `openssl pkcs8 -topk8`"
+        } else {
+            "the PEM file is malformed or truncated; copy it again"
+        }
+    })?;
+    let key = if pem.contains(ENCRYPTED_KEY_LABEL) {
+        Some(decrypt_pem_key(pem, password)?)
+    } else {
+        PrivateKeyDer::from_pem_slice(pem.as_bytes()).ok()
     };
     Ok(StoreContents {
         key_count: key.is_some().into(),

@@ -276,9 +276,10 @@ pub(super) fn verify_tls12(
     let schemes = supported.mapping.iter();
     let schemes = schemes.filter(|(scheme, _)| *scheme == signed.scheme);
     let algorithms = schemes.flat_map(|(_, algorithms)| algorithms.iter().copied());
-    match is_signed_by(&certificate, algorithms, message, signed.signature()) {
-        true => Ok(HandshakeSignatureValid::assertion()),
-        false => Err(CertificateError::BadSignature.into()),
+    if is_signed_by(&certificate, algorithms, message, signed.signature()) {
+        Ok(HandshakeSignatureValid::assertion())
+    } else {
+        Err(CertificateError::BadSignature.into())
     }
 }
 
