@@ -62,9 +62,10 @@ pub enum StorageError {
     #[error(
         "the log in {} lacks what this server had logged between zxid {previous} and zxid {found}; {}",
         dir.display(),
-        match is_verified {
-            true => "its digest shows that the later transactions do not build on that",
-            false => "unless you replaced the logs, that is a gap: move the later logs away",
+        if *is_verified {
+            "its digest shows that the later transactions do not build on that"
+        } else {
+            "unless you replaced the logs, that is a gap: move the later logs away"
         }
     )]
     ReplacedLog {

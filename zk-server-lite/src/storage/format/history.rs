@@ -162,7 +162,8 @@ impl HistoryReader {
         // The next file may start with a repeated zxid, so prefer one that is known to be needed.
         let from = starts_at(base).or_else(|| logs.iter().rposition(|(first, _)| *first <= next));
         let from = from.unwrap_or(0);
-        let is_apache = manifest.unsynced.is_none() && logs.iter().any(|it| it.0 > manifest.last);
+        let is_apache =
+            manifest.unsynced.is_none() && logs.iter().any(|(first, _)| *first > manifest.last);
         let earlier = if is_apache { OVERLAPPING_FILES } else { 0 };
         Self {
             dir: dir.to_owned(),

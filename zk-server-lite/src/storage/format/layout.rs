@@ -83,7 +83,7 @@ impl DataDir {
         let open = Manifest::read(disk, &snap_dir)
             .ok()
             .flatten()
-            .and_then(|it| it.open);
+            .and_then(|manifest| manifest.open);
         let newest_log = names::list_logs(disk, &log_dir).unwrap_or_default().pop();
         if newest_log.map(|(first, _)| first) < open.map(|(first, _)| first) {
             tracing::warn!(

@@ -44,9 +44,9 @@ pub fn purge(
     // also contain transactions after the snapshot.
     let needed = logs.iter().rposition(|(zxid, _)| *zxid <= oldest);
     let old_logs = logs.into_iter().take(needed.unwrap_or(0));
-    let old_logs = Vec::from_iter(old_logs.map(|(_, path)| path));
+    let old_logs: Vec<_> = old_logs.map(|(_, path)| path).collect();
     let old_snapshots = snapshots.into_iter().filter(|(zxid, ..)| *zxid < oldest);
-    let old_snapshots = Vec::from_iter(old_snapshots.map(|(.., path)| path));
+    let old_snapshots: Vec<_> = old_snapshots.map(|(.., path)| path).collect();
     // The rename of the newest snapshot may not be durable yet.
     (disk.sync_dir(snap_dir)).map_err(StorageError::io("fsync", snap_dir))?;
     // In this order, a crash can leave extra logs behind, but never a snapshot without its logs.

@@ -155,7 +155,7 @@ impl LogReader {
                 end.is_damaged |= framed.is_some();
                 let prefix = self.buffer.first_chunk().map(EntryPrefix::parse);
                 end.is_partial_entry = end.next_valid.is_none()
-                    && prefix.is_some_and(|it| it.spans(end.data_end - end.offset));
+                    && prefix.is_some_and(|prefix| prefix.spans(end.data_end - end.offset));
                 self.end = Some(end);
                 return Ok(None);
             }
@@ -211,8 +211,9 @@ impl LogReader {
     }
 
     fn is_valid(&self, framed: Option<EntryPrefix>) -> bool {
-        framed
-            .is_some_and(|it| it.checksum_matches(&self.buffer[PREFIX_LEN..][..it.length as usize]))
+        framed.is_some_and(|prefix| {
+            prefix.checksum_matches(&self.buffer[PREFIX_LEN..][..prefix.length as usize])
+        })
     }
 
     fn has_end_marker(&self, offset: u64, prefix: EntryPrefix) -> Result<bool, StorageError> {

@@ -312,11 +312,17 @@ impl<'a> Recovery<'a> {
         let replayed = replayed.and_then(|()| history.check_end());
         for (file, end) in &history.finished {
             let (file, offset) = (file.clone(), end.offset);
-            self.report.warnings.push(match end.is_damaged {
-                false if end.data_end > offset => RecoveryWarning::TornTail { file, offset },
-                false if offset == 0 => RecoveryWarning::MissingHeader { file },
-                _ => continue,
-            });
+            if end.is_damaged {
+                continue;
+            }
+            let warning = if end.data_end > offset {
+                RecoveryWarning::TornTail { file, offset }
+            } else if offset == 0 {
+                RecoveryWarning::MissingHeader { file }
+            } else {
+                continue;
+            };
+            self.report.warnings.push(warning);
         }
         self.report.has_overlap = history.has_overlap;
         let harmless = history.harmless.take();
@@ -463,8 +469,8 @@ impl<'a> Recovery<'a> {
         let is_clean = matches!(doubt.damage, StorageError::ZxidGap { .. })
             && self.corrupt_snapshots.is_empty();
         // The digest does not cover sessions or `/zookeeper`, so it cannot overrule a true record.
-        let skips_txn =
-            (self.manifest.checkpoints.iter()).any(|it| is_skipped(it) && it.counter() > 0);
+        let skips_txn = (self.manifest.checkpoints.iter())
+            .any(|checkpoint| is_skipped(checkpoint) && checkpoint.counter() > 0);
         if !is_match.unwrap_or(is_foreign && is_clean) || skips_txn && self.is_anchored(found)? {
             self.has_overshot = true;
             return Err(doubt.damage);
@@ -489,11 +495,11 @@ impl<'a> Recovery<'a> {
         else {
             return Ok(false);
         };
-        let Some((_, path)) = self.logs.iter().find(|(it, _)| *it == first) else {
+        let Some((_, path)) = self.logs.iter().find(|(start, _)| *start == first) else {
             return Ok(false);
         };
         let entry = LogReader::open(self.disk, path)?.next_entry()?;
-        Ok(entry.is_some_and(|it| u64::from(it.checksum) == checksum))
+        Ok(entry.is_some_and(|entry| u64::from(entry.checksum) == checksum))
     }
 
     /// Returns what is lost if the history is cut to the verified prefix.
@@ -539,9 +545,10 @@ impl<'a> Recovery<'a> {
     pub(crate) fn cut(&self) -> Cut {
         Cut {
             last_zxid: self.report.last_zxid,
-            last_file: match self.is_unrelated {
-                true => Zxid(0),
-                false => self.last_file(),
+            last_file: if self.is_unrelated {
+                Zxid(0)
+            } else {
+                self.last_file()
             },
             corrupt_snapshots: self.corrupt_snapshots.clone(),
             has_snapshot: self.report.snapshot.is_some(),
@@ -553,7 +560,7 @@ impl<'a> Recovery<'a> {
         let last = self.report.last_zxid;
         self.history
             .as_ref()
-            .map_or(last, |it| it.last_file.min(last))
+            .map_or(last, |history| history.last_file.min(last))
     }
 
     /// Returns whether intact entries of one file skip zxids. An Apache follower can log that.
@@ -606,12 +613,15 @@ impl<'a> Recovery<'a> {
     pub(crate) fn verified_manifest(&self) -> Result<Manifest, StorageError> {
         let snapshots = names::list_snapshots(self.disk, self.snap_dir)?;
         let oldest = snapshots.iter().take(MAX_SNAPSHOT_CANDIDATES).next_back();
-        let (oldest, last) = (oldest.map_or(Zxid(0), |it| it.0), self.report.last_zxid);
+        let (oldest, last) = (
+            oldest.map_or(Zxid(0), |(zxid, ..)| *zxid),
+            self.report.last_zxid,
+        );
         let mut manifest = self.manifest.clone();
         let checkpoints = &mut manifest.checkpoints;
         // The log before the snapshot is not verified, so an older one must not skip this zxid.
         checkpoints.extend(self.report.snapshot);
-        checkpoints.extend(self.history.iter().flat_map(|it| &it.epoch_ends));
+        checkpoints.extend(self.history.iter().flat_map(|history| &history.epoch_ends));
         manifest.ends.truncate(last);
         if self.damage.is_none() {
             checkpoints.retain(|zxid| (oldest.max(Zxid(1))..=last).contains(zxid));
@@ -628,7 +638,10 @@ impl<'a> Recovery<'a> {
             tracing::warn!("{warning}");
         }
         let both = [self.snap_dir, self.log_dir];
-        let finished = self.history.as_ref().map_or(&[][..], |it| &it.finished);
+        let finished = self
+            .history
+            .as_ref()
+            .map_or(&[][..], |history| &history.finished);
         for (index, (path, end)) in finished.iter().enumerate() {
             let is_last = index + 1 == finished.len();
             if is_last && end.data_end == 0 && self.damage.is_none() {
@@ -639,7 +652,11 @@ impl<'a> Recovery<'a> {
             if !is_last && !exists(disk, path)? {
                 continue;
             }
-            let is_open = is_last && self.history.as_ref().is_some_and(|it| !it.is_sealed());
+            let is_open = is_last
+                && self
+                    .history
+                    .as_ref()
+                    .is_some_and(|history| !history.is_sealed());
             let recent = self.recent.1.back().map(|entry| entry.offset);
             make_durable(disk, path, is_last, is_open.then_some((end.offset, recent)))
                 .map_err(StorageError::io("fsync", path))?;

@@ -270,7 +270,9 @@ impl TxnLog {
                     && length > MAX_UNSYNCED_BYTES
                     && self.options.force_sync
                 {
-                    manifest.update(|it| it.large_entry = Some((segment.position, length)))?;
+                    manifest.update(|manifest| {
+                        manifest.large_entry = Some((segment.position, length))
+                    })?;
                 }
                 segment
                     .file
@@ -331,7 +333,7 @@ impl TxnLog {
             manifest.update(|manifest| {
                 manifest.open_log(first_zxid, id);
                 let prefix = self.batch_buf.first_chunk().map(entry::EntryPrefix::parse);
-                manifest.anchor = prefix.map(|it| (first_zxid, it.checksum));
+                manifest.anchor = prefix.map(|prefix| (first_zxid, prefix.checksum));
                 manifest.unsynced =
                     (!self.options.force_sync).then(|| self.disk.boot_id().unwrap_or_default());
             })?;

@@ -80,7 +80,9 @@ impl ConfigFiles {
     /// Reads the pending configuration, and the committed one if it is later than `membership`'s.
     fn load(&mut self, membership: &mut Membership) -> Result<(), StorageError> {
         let (_, properties) = self.read_static()?;
-        let dynamic = properties.iter().rfind(|it| key(it) == "dynamicConfigFile");
+        let dynamic = properties
+            .iter()
+            .rfind(|property| key(property) == "dynamicConfigFile");
         if let Some(path) = dynamic.map(|property| Path::new(property.value.trim()))
             && version_of(path) > membership.committed.version()
         {
@@ -113,7 +115,10 @@ impl ConfigFiles {
 
     pub(super) fn set_committed(&mut self, config: &QuorumConfig) -> Result<(), StorageError> {
         let (old_text, properties) = self.read_static()?;
-        if properties.iter().any(|it| key(it).starts_with("server.")) {
+        if properties
+            .iter()
+            .any(|property| key(property).starts_with("server."))
+        {
             self.replace(&self.sibling(".bak"), &old_text)?;
         }
         let dynamic = self.sibling(&format!(".dynamic.{:x}", config.version().0));
@@ -121,7 +126,7 @@ impl ConfigFiles {
 
         let listed = config.member(self.my_id);
         let previous = self.local.take().or_else(|| unlisted_line(&properties));
-        let has_client_port = listed.is_some_and(|it| it.client_address.is_some());
+        let has_client_port = listed.is_some_and(|member| member.client_address.is_some());
         let mut text = remove_lines(&old_text, &properties, |key| {
             let prefixes = ["server.", "group.", "weight.", UNLISTED_KEY];
             prefixes.iter().any(|prefix| key.starts_with(prefix))
@@ -140,9 +145,9 @@ impl ConfigFiles {
                     ..
                 }),
             ) if !has_client_port
-                && properties
-                    .iter()
-                    .all(|it| !matches!(key(it), "clientPort" | "secureClientPort")) =>
+                && properties.iter().all(|property| {
+                    !matches!(key(property), "clientPort" | "secureClientPort")
+                }) =>
             {
                 text += &format!("clientPort={port}\nclientPortAddress={host}\n");
             }
@@ -160,7 +165,7 @@ impl ConfigFiles {
         let path = self.sibling(PENDING_SUFFIX);
         match self
             .pending
-            .take_if(|it| it.version() <= committed.version())
+            .take_if(|pending| pending.version() <= committed.version())
         {
             Some(_) => (self.disk.remove(&path)).map_err(StorageError::io("remove", &path)),
             None => Ok(()),

@@ -318,7 +318,7 @@ impl Store {
             return Ok(None);
         }
         let resumed = self.chunk_reader.take();
-        let resumed = resumed.filter(|(it, end)| it.last == last_zxid && last_zxid < *end);
+        let resumed = resumed.filter(|(reader, end)| reader.last == last_zxid && last_zxid < *end);
         let (mut history, end) = match resumed {
             Some(resumed) => resumed,
             None => {
@@ -384,14 +384,14 @@ impl Store {
         }
         for (_, path) in list_logs(disk, dir)?
             .iter()
-            .filter(|it| it.0 > manifest.last)
+            .filter(|(first, _)| *first > manifest.last)
         {
             let synced = disk.open(path, true).and_then(|file| file.sync());
             synced.map_err(StorageError::io("fsync", path))?;
         }
         disk.sync_dir(dir).map_err(StorageError::io("fsync", dir))?;
         let last = self.files.last_logged();
-        (self.files.manifest).update(|it| (it.last, it.unsynced) = (last, None))
+        (self.files.manifest).update(|manifest| (manifest.last, manifest.unsynced) = (last, None))
     }
 
     fn sync_appends(&mut self) -> Result<(), StorageError> {
@@ -441,7 +441,9 @@ impl Store {
     fn truncate(&mut self, last_zxid: Zxid) -> Result<(), StorageError> {
         // Verify what stays, or the new end of the log would hide any damage to it.
         let snapshots = names::list_snapshots(self.disk(), self.snap_dir())?.into_iter();
-        let base = snapshots.map(|it| it.0).find(|zxid| *zxid <= last_zxid);
+        let base = snapshots
+            .map(|(zxid, ..)| zxid)
+            .find(|zxid| *zxid <= last_zxid);
         let (mut kept, end) = (base.unwrap_or_default(), self.files.last_logged());
         let logs = list_logs(self.disk(), self.log_dir())?;
         let mut history = HistoryReader::new(self.log_dir(), logs, kept, self.files.manifest.get());
@@ -507,7 +509,7 @@ impl Store {
             set.move_files(snap_dir, &displaced)?;
             remove_files(disk, snap_dir, &redundant)?;
             let logs = list_logs(disk, log_dir)?.into_iter().map(|(_, path)| path);
-            remove_files(disk, log_dir, &Vec::from_iter(logs))
+            remove_files(disk, log_dir, &logs.collect::<Vec<_>>())
         })?;
         self.log_start = last_zxid;
         self.policy.reset();
@@ -530,7 +532,7 @@ impl Store {
         let snapshots = names::list_snapshots(disk, snap_dir)?.into_iter();
         let snapshots = snapshots.filter_map(|(zxid, _, path)| is_displaced(zxid).then_some(path));
         self.end_history_at(last, None, || {
-            set.move_files(snap_dir, &Vec::from_iter(snapshots))?;
+            set.move_files(snap_dir, &snapshots.collect::<Vec<_>>())?;
             set.truncate_log(log_dir, last, last_file)
         })
     }

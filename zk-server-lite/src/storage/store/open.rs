@@ -87,7 +87,7 @@ impl Store {
             store
                 .files
                 .manifest
-                .update(|it| (it.lost, it.consent) = (None, None))?;
+                .update(|manifest| (manifest.lost, manifest.consent) = (None, None))?;
         }
         store.clear_consents()?;
         store.open_log();
@@ -109,7 +109,8 @@ impl Store {
         let (database, report, (base_zxid, recent), has_consent) = store.start(true)?;
         let last_zxid = database.tree.last_zxid();
         let manifest = &store.files.manifest;
-        let mark_lost = || manifest.update(|it| it.lost = it.lost.max(Some(last_zxid)));
+        let mark_lost =
+            || manifest.update(|manifest| manifest.lost = manifest.lost.max(Some(last_zxid)));
         let on_damage = |name: &str| {
             tracing::error!(
                 path = %store.snap_dir().join(name).display(),
@@ -247,8 +248,10 @@ impl Store {
         let allow = |epoch| {
             self.cut_to_prefix()?;
             // The operator has given up whatever the member is known to have logged.
-            manifest
-                .update(|it| (it.lost, it.consent) = (Some(Zxid(0)), it.consent.max(Some(epoch))))
+            manifest.update(|manifest| {
+                (manifest.lost, manifest.consent) =
+                    (Some(Zxid(0)), manifest.consent.max(Some(epoch)))
+            })
         };
         if has_consent {
             allow(self.skip_epochs()?)?;
@@ -299,13 +302,14 @@ impl Store {
             return Err(member_refusal(self.dirs()));
         }
         let is_unsynced = manifest.may_have_lost_unsynced(self.disk());
-        let (may_cut, advice) = match is_member {
+        let (may_cut, advice) = if is_member {
             // Files that only Apache ZooKeeper has used may be unusual on every member at once.
-            true => (
+            (
                 recovery.has_manifest || recovery.has_gap_within_file(),
                 MEMBER_ADVICE,
-            ),
-            false => (is_unsynced && recovery.is_damage_in_tail(), DAMAGE_ADVICE),
+            )
+        } else {
+            (is_unsynced && recovery.is_damage_in_tail(), DAMAGE_ADVICE)
         };
         if let Some(damage) = (recovery.damage.as_ref()).filter(|_| !may_cut && !has_consent) {
             return Err(refusal(self.dirs(), damage.clone(), advice));
@@ -313,7 +317,7 @@ impl Store {
         // Make room before the first write.
         if let Some(retain) = self.retain_count.filter(|_| recovery.can_purge()) {
             // A corrupt snapshot can look complete, and must not take a valid one's place.
-            let is_corrupt = |it: &&_| matches!(it, CorruptSnapshot { .. });
+            let is_corrupt = |warning: &&_| matches!(warning, CorruptSnapshot { .. });
             let corrupt = report.warnings.iter().filter(is_corrupt).count();
             files.purge(retain.max(MIN_RETAIN_COUNT).saturating_add(corrupt));
         }
@@ -344,7 +348,9 @@ impl Store {
         let (report, recent) = self.finish_recovery(recovery, &database, started)?;
         if !is_member && files.has_pending_cut() {
             self.cut_to_prefix()?;
-            files.manifest.update(|it| it.unsynced = unsynced)?;
+            files
+                .manifest
+                .update(|manifest| manifest.unsynced = unsynced)?;
         }
         Ok((database, report, recent, has_consent))
     }
@@ -373,7 +379,7 @@ impl Store {
         (files.last_logged).store(report.last_zxid.0, Ordering::Release);
         files.expire_displaced();
         if (report.warnings.iter())
-            .any(|it| matches!(it, CorruptSnapshot { .. } | CorruptLog { .. }))
+            .any(|warning| matches!(warning, CorruptSnapshot { .. } | CorruptLog { .. }))
         {
             files.metrics.damage.fetch_add(1, Ordering::Relaxed);
             self.policy.force();
@@ -409,7 +415,9 @@ impl Store {
             return Ok(());
         }
         let opened = Watermark::open(self.disk(), self.log_dir());
-        StorageError::unless_disk_full(opened.map(|it| drop(self.files.manifest.watermark.set(it))))
+        StorageError::unless_disk_full(
+            opened.map(|watermark| drop(self.files.manifest.watermark.set(watermark))),
+        )
     }
 
     pub(super) fn write_snapshot(&self, database: &Database) -> Result<(), StorageError> {

@@ -101,7 +101,7 @@ pub fn repair(
     let log_dir = data_log_dir.unwrap_or(data_dir).join(VERSION_DIR);
     if let Some(dir) = [&snap_dir, &log_dir]
         .into_iter()
-        .find(|it| disk.list(it).is_err())
+        .find(|dir| disk.list(dir).is_err())
     {
         return Err(StorageError::WrongPath {
             path: parent(dir).to_owned(),
@@ -128,9 +128,10 @@ pub(crate) fn check_not_member(
     let dirs = [data_dir, data_log_dir.unwrap_or(data_dir)].map(|dir| dir.join(VERSION_DIR));
     // Startup reports a directory that cannot be read.
     let is_member = member_files(disk, &dirs[0]).is_ok_and(|files| !files.is_empty());
-    match is_member && consents(disk, &dirs[0])?.is_empty() {
-        true => Err(member_refusal([&dirs[0], &dirs[1]])),
-        false => Ok(()),
+    if is_member && consents(disk, &dirs[0])?.is_empty() {
+        Err(member_refusal([&dirs[0], &dirs[1]]))
+    } else {
+        Ok(())
     }
 }
 
@@ -157,17 +158,19 @@ pub(super) fn repair_command(dirs: [&Path; 2]) -> String {
     let [data_dir, log_dir] = dirs.map(|dir| {
         let dir = std::path::absolute(parent(dir)).unwrap_or_else(|_| parent(dir).to_owned());
         let text = dir.display().to_string();
-        match text
+        if text
             .chars()
-            .all(|it| it.is_alphanumeric() || "/._-".contains(it))
+            .all(|ch| ch.is_alphanumeric() || "/._-".contains(ch))
         {
-            true => text,
-            false => format!("'{}'", text.replace('\'', r"'\''")),
+            text
+        } else {
+            format!("'{}'", text.replace('\'', r"'\''"))
         }
     });
-    match data_dir == log_dir {
-        true => format!("zk repair --apply {data_dir}"),
-        false => format!("zk repair --apply {data_dir} --log-dir {log_dir}"),
+    if data_dir == log_dir {
+        format!("zk repair --apply {data_dir}")
+    } else {
+        format!("zk repair --apply {data_dir} --log-dir {log_dir}")
     }
 }
 
@@ -286,9 +289,10 @@ impl Store {
         // the ends of their logs.
         let is_expected =
             is_member && !self.log_options.force_sync && !recovery.may_be_replaced()?;
-        recovery.manifest.mark_lost(match is_expected {
-            true => loss.last_good_zxid,
-            false => loss.last_known_zxid,
+        recovery.manifest.mark_lost(if is_expected {
+            loss.last_good_zxid
+        } else {
+            loss.last_known_zxid
         });
         *self.files.pending_cut.lock() = Some(recovery.cut());
         Ok(())
@@ -306,7 +310,9 @@ impl Store {
         if !cut.has_snapshot {
             self.write_snapshot(&Database::empty(self.extended_types))?;
         }
-        self.files.manifest.update(|it| it.unsynced = None)?;
+        self.files
+            .manifest
+            .update(|manifest| manifest.unsynced = None)?;
         self.files.write_token()?;
         self.open_watermark()
     }

@@ -26,7 +26,7 @@ impl Files {
         if self.has_pending_cut() {
             return false;
         }
-        let mut damage = Vec::from_iter(self.check_history(pace).err());
+        let mut damage: Vec<_> = self.check_history(pace).err().into_iter().collect();
         let mut logs = list_logs(&*self.disk, self.dir.log_dir()).unwrap_or_default();
         reported.retain(|path| logs.iter().any(|(_, log)| log == path));
         let manifest = self.manifest.get();
@@ -35,7 +35,10 @@ impl Files {
             None => *first <= manifest.last,
         });
         let mut found = Vec::new();
-        for (_, path) in logs.into_iter().filter(|(_, it)| !reported.contains(it)) {
+        for (_, path) in logs
+            .into_iter()
+            .filter(|(_, path)| !reported.contains(path))
+        {
             if let Err(error) = self.check_log(&path, pace) {
                 damage.push(error);
                 found.push(path);
