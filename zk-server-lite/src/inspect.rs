@@ -183,9 +183,10 @@ impl DataFiles {
     pub fn find(paths: &[PathBuf]) -> Result<Self, StorageError> {
         let mut files = Self::default();
         for path in paths {
-            match path.is_dir() {
-                true => files.add_dir(path)?,
-                false => files.add_file(path)?,
+            if path.is_dir() {
+                files.add_dir(path)?;
+            } else {
+                files.add_file(path)?;
             }
         }
         files
@@ -391,10 +392,10 @@ fn scan_log(
                 let reason = "the log ends with an incomplete write".to_owned();
                 damage.push(Damage::new(DamageKind::TornTail, end.offset, last, reason));
             }
-            match reader.skip_damage() {
-                true => continue,
-                false => return Ok(Ok(())),
+            if reader.skip_damage() {
+                continue;
             }
+            return Ok(Ok(()));
         };
         let (offset, zxid) = (entry.offset, entry.zxid);
         let (header, txn, digest) = decode_txn(&entry.payload)
@@ -450,18 +451,19 @@ impl LogOrder {
             self.seen.push(entry);
         }
         let previous = previous.filter(|previous| !is_successor(*previous, zxid))?;
-        Some(match zxid <= previous {
-            true => (
+        Some(if zxid <= previous {
+            (
                 DamageKind::Corrupt,
                 Corruption::ZxidOutOfOrder { previous }.to_string(),
-            ),
-            false => (
+            )
+        } else {
+            (
                 DamageKind::ZxidGap,
                 format!(
                     "transactions are missing between zxid {previous} and zxid {zxid}, and none of \
                      the given snapshots covers them"
                 ),
-            ),
+            )
         })
     }
 }

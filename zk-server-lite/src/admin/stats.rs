@@ -30,9 +30,10 @@ pub(super) fn stat(shared: &Shared) -> Result<String, ShuttingDown> {
 }
 
 fn heading(status: &Status) -> String {
-    let notice = match status.is_read_only {
-        true => "READ-ONLY mode; serving only read-only clients\n",
-        false => "",
+    let notice = if status.is_read_only {
+        "READ-ONLY mode; serving only read-only clients\n"
+    } else {
+        ""
     };
     format!("Zookeeper version: {VERSION}\n{notice}")
 }

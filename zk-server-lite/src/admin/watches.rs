@@ -35,9 +35,10 @@ fn watches(shared: &Shared) -> Result<Vec<(ConnId, SessionId, String)>, Shutting
 fn escape_control_chars(path: &str) -> String {
     let mut text = String::with_capacity(path.len());
     for char in path.chars() {
-        match char.is_control() {
-            true => text.extend(char.escape_default()),
-            false => text.push(char),
+        if char.is_control() {
+            text.extend(char.escape_default());
+        } else {
+            text.push(char);
         }
     }
     text

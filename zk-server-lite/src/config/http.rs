@@ -138,9 +138,10 @@ impl HttpKeys {
     /// Applies `property` if it is an HTTP setting. Returns `false` for any other setting.
     pub(super) fn apply(&mut self, property: &Property, key: &str) -> Result<bool, ConfigError> {
         let (value, text) = (Value::new(property), property.value.trim());
-        let port = match key.starts_with("admin.") {
-            true => &mut self.admin,
-            false => &mut self.metrics,
+        let port = if key.starts_with("admin.") {
+            &mut self.admin
+        } else {
+            &mut self.metrics
         };
         match key {
             "admin.enableServer" => {
@@ -243,7 +244,7 @@ impl HttpKeys {
         errors.extend(crl.err().map(ConfigError::Invalid));
         let mut metrics_tls = self.metrics_tls.resolve(false).0;
         metrics_tls.reload = true;
-        metrics_tls.client_auth = match self.metrics_client_auth.map(|it| it.unwrap_or(true)) {
+        metrics_tls.client_auth = match self.metrics_client_auth.map(|flag| flag.unwrap_or(true)) {
             [true, _] => ClientAuth::Need,
             // Without a trust store, no certificate could be verified.
             [false, true] if metrics_tls.trust_store.location.is_some() => ClientAuth::Want,

@@ -177,9 +177,10 @@ impl SecurityKeys {
 
     fn read_jaas(&mut self, is_member: bool) -> Result<(), String> {
         let Some(path) = &self.jaas_file else {
-            return match self.quorum_sasl {
-                true => Err(self.config.blame(ENABLE_SASL, needs_jaas("QuorumServer"))),
-                false => Ok(()),
+            return if self.quorum_sasl {
+                Err(self.config.blame(ENABLE_SASL, needs_jaas("QuorumServer")))
+            } else {
+                Ok(())
             };
         };
         let [clients, acceptor, learner] = self.sections.each_ref().map(Option::as_deref);
@@ -284,13 +285,14 @@ fn applies_to_admin_port(key: &str, http: &HttpConfig) -> bool {
 /// Keeps a misspelled or misplaced key from disabling a revocation check.
 fn refuse_misspelled_revocation(key: &str, value: &Value<'_>) -> Result<(), ConfigError> {
     let key = key.to_lowercase();
-    match key.contains('.')
+    if key.contains('.')
         && ["crl", "ocsp", "revoc"]
             .iter()
             .any(|word| key.contains(word))
     {
-        true => refuse_revocation(value),
-        false => Ok(()),
+        refuse_revocation(value)
+    } else {
+        Ok(())
     }
 }
 

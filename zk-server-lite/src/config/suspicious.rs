@@ -47,9 +47,10 @@ pub(super) fn check(property: &Property, key: &str, is_non_ascii: bool) -> Optio
         } else {
             return None;
         };
-    let mut message = match LOGGABLE_KEYS.contains(&key) {
-        true => format!("{}={value}: {reason}", property.key),
-        false => format!("{}: {reason}", property.key),
+    let mut message = if LOGGABLE_KEYS.contains(&key) {
+        format!("{}={value}: {reason}", property.key)
+    } else {
+        format!("{}: {reason}", property.key)
     };
     if is_directory {
         message += &format!(

@@ -169,9 +169,10 @@ fn build_config(
 fn redact<'a>(key: &str, value: &'a str) -> &'a str {
     let key = key.to_ascii_lowercase();
     let secrets = ["password", "passwd", "secret", "superdigest"];
-    match secrets.iter().any(|word| key.contains(word)) {
-        true => "<redacted>",
-        false => value.trim(),
+    if secrets.iter().any(|word| key.contains(word)) {
+        "<redacted>"
+    } else {
+        value.trim()
     }
 }
 

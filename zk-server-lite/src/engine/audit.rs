@@ -330,9 +330,10 @@ pub(crate) fn log(session: SessionId, ids: &[Id], operation: &Operation, result:
         );
         // Escape everything that could start another field or line (CVE-2026-84439).
         for char in value.chars() {
-            match char.is_control() || matches!(char, '\\' | '\u{2028}' | '\u{2029}') {
-                true => record.extend(char.escape_default()),
-                false => record.push(char),
+            if char.is_control() || matches!(char, '\\' | '\u{2028}' | '\u{2029}') {
+                record.extend(char.escape_default());
+            } else {
+                record.push(char);
             }
         }
     }

@@ -26,13 +26,15 @@ pub(crate) struct Timings {
 
 impl Timings {
     pub(super) fn record_request(&mut self, op: OpCode, received: Time, now: Time) {
-        let (times, untimed) = match is_write(op) || op == OpCode::CREATE_SESSION {
-            true => (&mut self.update, &mut self.untimed_updates),
-            false => (&mut self.read, &mut self.untimed_reads),
+        let (times, untimed) = if is_write(op) || op == OpCode::CREATE_SESSION {
+            (&mut self.update, &mut self.untimed_updates)
+        } else {
+            (&mut self.read, &mut self.untimed_reads)
         };
-        match received == now {
-            true => *untimed = untimed.saturating_add(1),
-            false => times.add(now.since(received), now),
+        if received == now {
+            *untimed = untimed.saturating_add(1);
+        } else {
+            times.add(now.since(received), now);
         }
     }
 }
@@ -105,10 +107,13 @@ impl PhaseTimer {
         let elapsed = now.since(std::mem::replace(&mut self.phase_since, now));
         match (std::mem::replace(&mut self.phase, phase), role) {
             (Phase::Election, _) => timings.election.add(elapsed, now),
-            (Phase::Transition, Role::Following { .. }) => match zab.is_observer() {
-                true => timings.observer_sync.add(elapsed, now),
-                false => timings.follower_sync.add(elapsed, now),
-            },
+            (Phase::Transition, Role::Following { .. }) => {
+                if zab.is_observer() {
+                    timings.observer_sync.add(elapsed, now);
+                } else {
+                    timings.follower_sync.add(elapsed, now);
+                }
+            }
             (Phase::Transition, _) => {}
             (Phase::Broadcast, _) => self.role_since = now,
         }

@@ -57,9 +57,10 @@ impl Distribution {
             return;
         }
         let ended = std::mem::replace(&mut self.current, [0; BUCKETS]);
-        (self.previous, self.window_end) = match now < self.window_end + WINDOW {
-            true => (ended, self.window_end + WINDOW),
-            false => ([0; BUCKETS], now + WINDOW),
+        (self.previous, self.window_end) = if now < self.window_end + WINDOW {
+            (ended, self.window_end + WINDOW)
+        } else {
+            ([0; BUCKETS], now + WINDOW)
         };
     }
 

@@ -255,7 +255,7 @@ impl ZkServerBuilder {
         port: Option<TcpListener>,
         time: TimeSource,
     ) -> Result<ZkServer, StartError> {
-        let ports = Vec::from_iter(self.config.client_address.zip(port));
+        let ports = self.config.client_address.zip(port).into_iter().collect();
         let launch = Launch::new(self.config, disk, Some(peer));
         Launch {
             ports,

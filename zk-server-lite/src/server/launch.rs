@@ -111,7 +111,10 @@ impl Launch {
         // Bind the ports first, so that a second server on the same port fails before it touches
         // the data directory.
         let mut take_reserved = |address| {
-            let index = self.ports.iter().position(|it| it.0 == address)?;
+            let index = self
+                .ports
+                .iter()
+                .position(|(reserved, _)| *reserved == address)?;
             Some(self.ports.swap_remove(index).1)
         };
         let port_handover = PortHandover::default();
@@ -135,10 +138,11 @@ impl Launch {
             .transpose()?;
         let http = HttpServer::bind(&mut self.config, take_reserved)?;
         let opens_files = self.config.data_dir.is_some() && self.disk.is_shared();
-        let (poller, poll_waker) = match has_threads {
-            true => PreparedPoller::new(listeners, opens_files)
-                .map_err(StartError::system("create the socket poller"))?,
-            false => Default::default(),
+        let (poller, poll_waker) = if has_threads {
+            PreparedPoller::new(listeners, opens_files)
+                .map_err(StartError::system("create the socket poller"))?
+        } else {
+            Default::default()
         };
 
         let clock = Clock::new(self.time.clone());
@@ -164,9 +168,10 @@ impl Launch {
             shared.files = Arc::downgrade(files);
             // A member also reads and reloads its files, which must not happen under the engine
             // lock. Without threads, the log task is also what writes the snapshots.
-            shared.log = match shared.config.force_sync || shared.quorum.is_some() || !has_threads {
-                true => LogWriter::Thread(JobQueue::default()),
-                false => LogWriter::Inline(Box::new(Mutex::new(log_worker.take()))),
+            shared.log = if shared.config.force_sync || shared.quorum.is_some() || !has_threads {
+                LogWriter::Thread(JobQueue::default())
+            } else {
+                LogWriter::Inline(Box::new(Mutex::new(log_worker.take())))
             };
         }
         Ok(Prepared {

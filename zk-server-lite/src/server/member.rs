@@ -49,7 +49,8 @@ pub(super) fn tcp_peer(
         );
     }
     if config.membership.reconfig_enabled
-        && let Some(member) = (config.membership.members()).find(|it| it.has_wildcard_host())
+        && let Some(member) =
+            (config.membership.members()).find(|member| member.has_wildcard_host())
     {
         tracing::warn!(
             "server.{} has a wildcard host, which reconfigEnabled=true sends to the other members; \

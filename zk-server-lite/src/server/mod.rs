@@ -329,7 +329,11 @@ impl ZkServer {
             config.http.metrics_tls_address,
         ];
         let addresses = addresses.into_iter().flatten();
-        let configured = |bound| addresses.clone().find(|&it| is_same_address(it, bound));
+        let configured = |bound| {
+            addresses
+                .clone()
+                .find(|&address| is_same_address(address, bound))
+        };
         let mut ports: Vec<_> = (handed_over.try_iter())
             .filter_map(|(bound, port)| Some((configured(bound)?, port)))
             .collect();

@@ -53,7 +53,10 @@ pub(super) fn check(config: &ServerConfig) -> Result<(), StartError> {
         "Kerberos"
     } else if config.http.is_enabled() {
         "an HTTP port"
-    } else if config.client_address.is_some_and(|it| it.port() != 0) {
+    } else if config
+        .client_address
+        .is_some_and(|address| address.port() != 0)
+    {
         "a fixed client port"
     } else {
         return Ok(());

@@ -47,7 +47,8 @@ impl Link {
 
     /// Discards the messages for a connection that the receiver has closed.
     pub(super) fn discard(&mut self, conn_id: QuorumConnId) {
-        self.in_flight.retain(|it| it.conn_id != Some(conn_id));
+        self.in_flight
+            .retain(|message| message.conn_id != Some(conn_id));
     }
 
     /// Discards all messages, because the receiver has stopped.

@@ -309,7 +309,8 @@ impl NetworkState {
     }
 
     fn running_peers(&self, index: usize) -> Vec<usize> {
-        let is_running_peer = |it: &usize| *it != index && self.members[*it].receiver.is_some();
+        let is_running_peer =
+            |peer: &usize| *peer != index && self.members[*peer].receiver.is_some();
         (0..self.members.len()).filter(is_running_peer).collect()
     }
 
@@ -330,7 +331,7 @@ impl NetworkState {
         message: impl FnOnce(QuorumConnId) -> Incoming,
     ) {
         let is_local = |end| end == (from, Some(conn_id));
-        let ends = self.conns.values().find_map(|it| orient(*it, is_local));
+        let ends = self.conns.values().find_map(|ends| orient(*ends, is_local));
         if let Some([_, remote @ (_, Some(id))]) = ends {
             self.send(from, remote, message(id));
         }

@@ -105,7 +105,8 @@ impl<To> Network<To> {
     /// are not closed, so neither side is notified. The server expires a client's session once its
     /// timeout elapses.
     pub fn disconnect(&self) {
-        self.conditions.send_modify(|it| it.is_disconnected = true);
+        self.conditions
+            .send_modify(|conditions| conditions.is_disconnected = true);
     }
 
     /// Heals all partitions of this network. Its latency stays.
@@ -124,7 +125,8 @@ impl<To> Network<To> {
     ///
     /// A round trip takes twice as long, and so does opening a connection. Data stays in order.
     pub fn set_latency(&self, latency: Duration) {
-        self.conditions.send_modify(|it| it.latency = latency);
+        self.conditions
+            .send_modify(|conditions| conditions.latency = latency);
     }
 }
 
@@ -152,7 +154,7 @@ impl Network<ZkEnsemble> {
         for member in members {
             assert_in_range(*member, self.servers.count());
         }
-        (self.conditions).send_modify(|it| it.unreachable_members.extend(members));
+        (self.conditions).send_modify(|conditions| conditions.unreachable_members.extend(members));
     }
 }
 
@@ -187,8 +189,11 @@ impl Servers {
             Self::Members(members) => (host.to_string(), members.lock()),
         };
         // A member whose client port has moved also stays reachable at its initial address.
-        let is_at_host =
-            |server: &CurrentServer| server.addr().is_some_and(|it| it.to_string() == host);
+        let is_at_host = |server: &CurrentServer| {
+            server
+                .addr()
+                .is_some_and(|address| address.to_string() == host)
+        };
         let index = (members.iter().rposition(|(_, server)| is_at_host(server)))
             .or_else(|| members.iter().rposition(|(initial, _)| *initial == host));
         let Some(index) = index else {
@@ -258,7 +263,7 @@ impl Route {
         loop {
             let latency = changes.borrow_and_update().latency_to(self.member);
             // `changed` cannot fail, because `self` keeps the sender alive.
-            match latency.map(|it| it.saturating_sub(sent_at.elapsed())) {
+            match latency.map(|latency| latency.saturating_sub(sent_at.elapsed())) {
                 Some(Duration::ZERO) => return,
                 Some(remaining) => drop(timeout(remaining, changes.changed()).await),
                 None => drop(changes.changed().await),

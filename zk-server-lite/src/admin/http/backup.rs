@@ -137,7 +137,7 @@ impl Turn {
 
 fn audit(shared: &Shared, command: Command, user: Option<Id>, ip: IpAddr, outcome: &str) {
     if shared.config.security.access.audit {
-        let ids = Vec::from_iter(user.into_iter().chain([acl::ip_identity(ip)]));
+        let ids: Vec<_> = user.into_iter().chain([acl::ip_identity(ip)]).collect();
         audit::log(
             SessionId(0),
             &ids,
@@ -284,7 +284,12 @@ async fn start_download(
 ) -> Result<Response, Failure> {
     let start = |shared: &Shared| {
         let backup = shared.lock()?.engine.start_backup();
-        Ok(backup.map(|it| (it.tables().map(|chunk| chunk.len()).sum::<usize>(), it)))
+        Ok(backup.map(|backup| {
+            (
+                backup.tables().map(|chunk| chunk.len()).sum::<usize>(),
+                backup,
+            )
+        }))
     };
     let (table_bytes, backup) = match jobs.run(start).await? {
         Ok(started) => started,
@@ -296,7 +301,11 @@ async fn start_download(
     let (mut sender, body) = Channel::new(1);
     tokio::spawn(async move {
         let result = send_nodes(&jobs, &mut sender, backup).await;
-        let cancel = |shared: &Shared| shared.lock().map(|mut it| it.engine.cancel_backup());
+        let cancel = |shared: &Shared| {
+            shared
+                .lock()
+                .map(|mut locked| locked.engine.cancel_backup())
+        };
         let result = jobs.run(cancel).await.map_err(Failure::from).and(result);
         // A client that has the whole file may start the next command at once.
         match turn.end(&shared, result) {

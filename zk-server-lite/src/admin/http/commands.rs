@@ -41,35 +41,37 @@ macro_rules! commands {
 }
 
 const COMMANDS: &[Command] = commands! {
-    ["configuration", "conf", "config"] Serving |it, _| Ok(reports::configuration(it));
-    ["connection_stat_reset", "crst"] Restricted |it, _| reports::connection_stat_reset(it);
-    ["connections", "cons"] Restricted |it, _| reports::connections(it);
-    ["dirs"] Serving |it, _| Ok(reports::dirs(it));
-    ["dump"] Restricted |it, _| reports::dump(it);
+    ["configuration", "conf", "config"] Serving |shared, _| Ok(reports::configuration(shared));
+    ["connection_stat_reset", "crst"] Restricted |shared, _| reports::connection_stat_reset(shared);
+    ["connections", "cons"] Restricted |shared, _| reports::connections(shared);
+    ["dirs"] Serving |shared, _| Ok(reports::dirs(shared));
+    ["dump"] Restricted |shared, _| reports::dump(shared);
     ["environment", "env", "envi"] Unconditional |_, _| Ok(reports::environment());
-    ["get_trace_mask", "gtmk"] Unconditional |it, _| Ok(reports::trace_mask(it));
-    ["hash"] Serving |it, _| reports::hash(it);
-    ["initial_configuration", "icfg"] Serving |it, _| Ok(reports::initial_configuration(it));
-    ["is_read_only", "isro"] Serving |it, _| reports::is_read_only(it);
-    ["last_snapshot", "lsnp"] Serving |it, _| Ok(reports::last_snapshot(it));
-    ["leader", "lead"] Serving |it, _| ensemble::leader(it);
-    ["monitor", "mntr"] Unconditional |it, _| reports::monitor(it);
+    ["get_trace_mask", "gtmk"] Unconditional |shared, _| Ok(reports::trace_mask(shared));
+    ["hash"] Serving |shared, _| reports::hash(shared);
+    ["initial_configuration", "icfg"] Serving |shared, _| {
+        Ok(reports::initial_configuration(shared))
+    };
+    ["is_read_only", "isro"] Serving |shared, _| reports::is_read_only(shared);
+    ["last_snapshot", "lsnp"] Serving |shared, _| Ok(reports::last_snapshot(shared));
+    ["leader", "lead"] Serving |shared, _| ensemble::leader(shared);
+    ["monitor", "mntr"] Unconditional |shared, _| reports::monitor(shared);
     // This server keeps no statistics per observer, so there is nothing to reset.
     ["observer_connection_stat_reset", "orst"] Serving |_, _| Ok(json!({}));
-    ["observers", "obsr"] Serving |it, _| ensemble::observers(it);
+    ["observers", "obsr"] Serving |shared, _| ensemble::observers(shared);
     ["ruok"] Serving |_, _| Ok(json!({}));
-    ["server_stats", "srvr"] Serving |it, _| reports::server_stats(it);
-    ["set_trace_mask", "stmk"] RestrictedUnconditional |it, query| {
-        Ok(reports::set_trace_mask(it, query))
+    ["server_stats", "srvr"] Serving |shared, _| reports::server_stats(shared);
+    ["set_trace_mask", "stmk"] RestrictedUnconditional |shared, query| {
+        Ok(reports::set_trace_mask(shared, query))
     };
-    ["stat_reset", "srst"] Restricted |it, _| reports::stat_reset(it);
-    ["stats", "stat"] Slow |it, _| reports::stats(it);
-    ["system_properties", "sysp"] Unconditional |it, _| Ok(reports::system_properties(it));
-    ["voting_view"] Serving |it, _| ensemble::voting_view(it);
-    ["watch_summary", "wchs"] Serving |it, _| reports::watch_summary(it);
-    ["watches", "wchc"] Restricted |it, _| reports::watches(it);
-    ["watches_by_path", "wchp"] Restricted |it, _| reports::watches_by_path(it);
-    ["zabstate"] Unconditional |it, _| ensemble::zab_state(it);
+    ["stat_reset", "srst"] Restricted |shared, _| reports::stat_reset(shared);
+    ["stats", "stat"] Slow |shared, _| reports::stats(shared);
+    ["system_properties", "sysp"] Unconditional |shared, _| Ok(reports::system_properties(shared));
+    ["voting_view"] Serving |shared, _| ensemble::voting_view(shared);
+    ["watch_summary", "wchs"] Serving |shared, _| reports::watch_summary(shared);
+    ["watches", "wchc"] Restricted |shared, _| reports::watches(shared);
+    ["watches_by_path", "wchp"] Restricted |shared, _| reports::watches_by_path(shared);
+    ["zabstate"] Unconditional |shared, _| ensemble::zab_state(shared);
 };
 
 impl Command {
@@ -124,7 +126,10 @@ impl Commands {
         name: &str,
         query: &str,
     ) -> Result<Response, ShuttingDown> {
-        let Some(command) = COMMANDS.iter().find(|it| it.names.contains(&name)) else {
+        let Some(command) = COMMANDS
+            .iter()
+            .find(|command| command.names.contains(&name))
+        else {
             // Apache ZooKeeper also responds with 200.
             let message = format!("Unknown command: {name}");
             return Ok(error(StatusCode::OK, name, &message));

@@ -62,7 +62,11 @@ pub(super) fn leader(shared: &Shared) -> Fields {
 }
 
 pub(super) fn observers(shared: &Shared) -> Fields {
-    let ids = shared.lock()?.engine.zab().map(|it| it.synced_observers());
+    let ids = shared
+        .lock()?
+        .engine
+        .zab()
+        .map(|zab| zab.synced_observers());
     let ids = ids.unwrap_or_default();
     let observers: Vec<_> = ids.iter().map(|id| json!({ "sid": id.0 })).collect();
     Ok(json!({ "synced_observers": ids.len(), "observers": observers }))
@@ -107,7 +111,9 @@ pub(super) fn zab_state(shared: &Shared) -> Fields {
         "is_leader": view.leader() == Some(view.id),
         "quorum_address": addresses(|member| member.quorum_port),
         "election_address": addresses(|member| member.election_port),
-        "client_address": member.filter(|it| it.client_address.is_some()).map(client_address),
+        "client_address": member
+            .filter(|member| member.client_address.is_some())
+            .map(client_address),
         "voting": view.config.is_voter(view.id),
         "last_zxid": format!("0x{:x}", view.zxid.0),
         "zab_epoch": view.zxid.0 >> 32,

@@ -64,7 +64,7 @@ pub(super) async fn run(
         let is_out_of_fds = !FdLimit::current().has_free_fd((&socket).into());
         let counted = connections
             .iter()
-            .filter(|it| !it.flags.is_waiting.load(Ordering::Relaxed));
+            .filter(|connection| !connection.flags.is_waiting.load(Ordering::Relaxed));
         if is_out_of_fds || counted.count() >= MAX_CONNECTIONS {
             if should_log("HTTP connection limit") {
                 tracing::warn!(%peer, is_out_of_fds, "too many HTTP connections; closing one");

@@ -51,7 +51,8 @@ fn load(config: &ServerConfig) -> Result<[Option<Https>; 2], String> {
         "metricsProvider.httpsPort",
     ];
     for (a, b) in [(0, 1), (0, 2), (1, 2)] {
-        if let Some(address) = addresses[a].filter(|it| it.port() != 0 && addresses[b] == Some(*it))
+        if let Some(address) =
+            addresses[a].filter(|address| address.port() != 0 && addresses[b] == Some(*address))
         {
             let (a, b, port) = (keys[a], keys[b], address.port());
             return Err(format!("{a} and {b} are both {port}; change one of them"));

@@ -194,9 +194,10 @@ fn add_connections(shared: &Shared, mut reply: Value, with_sessions: bool) -> Fi
             row["avg_latency"] = (traffic.latency.mean() as u64).into();
             row["max_latency"] = traffic.latency.max.into();
         }
-        match conn.is_tls() {
-            true => secure.push(row),
-            false => plain.push(row),
+        if conn.is_tls() {
+            secure.push(row);
+        } else {
+            plain.push(row);
         }
     }
     reply["connections"] = plain.into();
@@ -218,7 +219,9 @@ pub(super) fn dump(shared: &Shared) -> Fields {
 
 fn keyed_by_session(paths: BTreeMap<SessionId, Vec<String>>) -> Value {
     let entries = paths.into_iter();
-    entries.map(|(id, it)| (id.0.to_string(), it)).collect()
+    entries
+        .map(|(id, paths)| (id.0.to_string(), paths))
+        .collect()
 }
 
 pub(super) fn watch_summary(shared: &Shared) -> Fields {
@@ -228,12 +231,16 @@ pub(super) fn watch_summary(shared: &Shared) -> Fields {
 
 pub(super) fn watches(shared: &Shared) -> Fields {
     let paths = keyed_by_session(watches::by_session(shared)?);
-    Ok(Value::from_iter([("session_id_to_watched_paths", paths)]))
+    Ok([("session_id_to_watched_paths", paths)]
+        .into_iter()
+        .collect())
 }
 
 pub(super) fn watches_by_path(shared: &Shared) -> Fields {
     let entries = watches::by_path(shared)?.into_iter();
     let ids = |sessions: Vec<SessionId>| sessions.iter().map(|id| id.0).collect::<Value>();
-    let sessions: Value = entries.map(|(path, it)| (path, ids(it))).collect();
-    Ok(Value::from_iter([("path_to_session_ids", sessions)]))
+    let sessions: Value = entries
+        .map(|(path, sessions)| (path, ids(sessions)))
+        .collect();
+    Ok([("path_to_session_ids", sessions)].into_iter().collect())
 }

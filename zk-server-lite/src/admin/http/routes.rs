@@ -93,7 +93,7 @@ impl Router {
         // Monitoring systems scrape under any name, and HTTPS has verified the name already.
         let is_exposed = config
             .metrics_address
-            .is_some_and(|it| !it.ip().is_loopback());
+            .is_some_and(|address| !address.ip().is_loopback());
         let allows_any_host = peer.tls.is_some() || port == Port::Metrics && is_exposed;
         if is_cross_site(request.headers()) {
             let reason = "cross-site requests are not allowed";
@@ -203,8 +203,10 @@ fn is_own_host(config: &ServerConfig, host: &HeaderValue) -> bool {
     let members = config
         .ensemble
         .iter()
-        .flat_map(|it| it.membership.members());
-    let mut names = members.map(|it| &it.host).chain(&config.http.allowed_hosts);
+        .flat_map(|ensemble| ensemble.membership.members());
+    let mut names = members
+        .map(|member| &member.host)
+        .chain(&config.http.allowed_hosts);
     !host.contains('.')
         || host.parse::<IpAddr>().is_ok()
         || names.any(|name| name == "*" || name.eq_ignore_ascii_case(host))

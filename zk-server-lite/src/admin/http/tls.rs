@@ -36,9 +36,10 @@ impl Https {
     pub(super) fn for_admin(config: &ServerConfig) -> Result<Option<Self>, String> {
         let (http, mut settings) = (&config.http, config.security.quorum.tls.clone());
         settings.reload = true;
-        settings.client_auth = match http.admin_needs_certificate {
-            true => ClientAuth::Need,
-            false => ClientAuth::None,
+        settings.client_auth = if http.admin_needs_certificate {
+            ClientAuth::Need
+        } else {
+            ClientAuth::None
         };
         if http.admin_needs_certificate && http.admin_tls != TlsMode::Required {
             return Err(

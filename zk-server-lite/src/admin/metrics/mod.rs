@@ -92,9 +92,10 @@ impl Snapshot {
         let mut info =
             |name, label, text, help| report.add(name, help, Sample::Info { label, text });
         info("version", "version", VERSION, "The server's version.");
-        let state = match self.is_looking && !self.status.is_read_only {
-            true => "looking",
-            false => self.status.mode,
+        let state = if self.is_looking && !self.status.is_read_only {
+            "looking"
+        } else {
+            self.status.mode
         };
         info("server_state", "state", state, "The server's role.");
         let peer_state = match state {

@@ -94,7 +94,10 @@ impl Report {
 
     /// Returns the totals of the counters and summaries since startup.
     pub(super) fn totals(&self) -> CarriedTotals {
-        let totals = self.metrics.iter().map(|it| (it.name, self.total(it)));
+        let totals = self
+            .metrics
+            .iter()
+            .map(|metric| (metric.name, self.total(metric)));
         totals.collect()
     }
 

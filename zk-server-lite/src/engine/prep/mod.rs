@@ -316,7 +316,9 @@ impl Prep {
         self.last_zxid = zxid;
         // Error transactions have no digest.
         let digest = match &self.pending_digest {
-            Some(it) if header.op != OpCode::ERROR => Some(it.append_digest(&mut self.scratch)),
+            Some(pending) if header.op != OpCode::ERROR => {
+                Some(pending.append_digest(&mut self.scratch))
+            }
             _ => None,
         };
         let payload = self.scratch.split().freeze();

@@ -101,7 +101,9 @@ impl Prep {
             }
             MultiOp::Create(request) => (OpCode::CREATE, Request::Create(request)),
             MultiOp::Create2(request) => (OpCode::CREATE2, Request::Create(request)),
-            MultiOp::CreateContainer(it) => (OpCode::CREATE_CONTAINER, Request::Create(it)),
+            MultiOp::CreateContainer(request) => {
+                (OpCode::CREATE_CONTAINER, Request::Create(request))
+            }
             MultiOp::CreateTtl(request) => (OpCode::CREATE_TTL, Request::CreateTtl(request)),
             MultiOp::Delete(request) => (OpCode::DELETE, Request::Delete(request)),
             MultiOp::SetData(request) => (OpCode::SET_DATA, Request::SetData(request)),

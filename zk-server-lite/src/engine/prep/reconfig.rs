@@ -17,7 +17,9 @@ impl Prep {
         request: &ReconfigRequest<'_>,
     ) -> Result<PreparedOp, ErrorCode> {
         let membership = ctx.zab.map(zk_zab::Member::membership);
-        if !membership.map_or(self.config.reconfig_enabled, |it| it.reconfig_enabled) {
+        if !membership.map_or(self.config.reconfig_enabled, |membership| {
+            membership.reconfig_enabled
+        }) {
             return Err(ErrorCode::RECONFIG_DISABLED);
         }
         ctx.check_session()?;

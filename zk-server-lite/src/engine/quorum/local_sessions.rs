@@ -59,7 +59,9 @@ impl Quorum {
             }
             QuorumMessage::Pong(_, touched) => {
                 learners.retain(|conn| *conn != from && self.zab.is_connected(*conn));
-                let has_any = touched.iter().any(|it| it.id == ANY_LOCAL_SESSION);
+                let has_any = touched
+                    .iter()
+                    .any(|session| session.id == ANY_LOCAL_SESSION);
                 learners.extend(has_any.then_some(from));
             }
             _ => {}

@@ -194,9 +194,10 @@ impl Engine {
         database
             .tree
             .set_config_node(&zab.membership().committed, None);
-        let read_only = match database.is_consistent() && !zab.may_have_lost_log() {
-            true => ReadOnly::scheduled(&config, now),
-            false => ReadOnly::Off,
+        let read_only = if database.is_consistent() && !zab.may_have_lost_log() {
+            ReadOnly::scheduled(&config, now)
+        } else {
+            ReadOnly::Off
         };
         let mut quorum = Box::new(Quorum {
             config: Arc::clone(&zab.membership().committed),
@@ -543,9 +544,10 @@ impl Quorum {
     }
 
     fn next_output(&mut self) -> Option<Output> {
-        match self.is_replacing_state || self.blocked_outputs.is_empty() {
-            true => self.zab.poll_output(),
-            false => self.blocked_outputs.pop_front(),
+        if self.is_replacing_state || self.blocked_outputs.is_empty() {
+            self.zab.poll_output()
+        } else {
+            self.blocked_outputs.pop_front()
         }
     }
 

@@ -32,9 +32,10 @@ pub(super) enum ReadOnly {
 impl ReadOnly {
     /// Returns the state of a member that has a consistent tree and has had no leader since `now`.
     pub(super) fn scheduled(config: &EngineConfig, now: Time) -> Self {
-        match config.read_only_mode {
-            true => Self::StartsAt(now + config.tick.max(MIN_READ_ONLY_DELAY)),
-            false => Self::Off,
+        if config.read_only_mode {
+            Self::StartsAt(now + config.tick.max(MIN_READ_ONLY_DELAY))
+        } else {
+            Self::Off
         }
     }
 

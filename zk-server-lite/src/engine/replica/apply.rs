@@ -117,9 +117,10 @@ impl Replica {
     ) {
         let (zxid, session) = (header.zxid, header.client_id);
         let is_forwarded = matches!(reply_to, ReplyTo::Member);
-        let (mut reply_to, received) = match is_forwarded {
-            true => self.find_requester(header).unwrap_or((ReplyTo::None, now)),
-            false => (reply_to, received),
+        let (mut reply_to, received) = if is_forwarded {
+            self.find_requester(header).unwrap_or((ReplyTo::None, now))
+        } else {
+            (reply_to, received)
         };
         // Applying out of order would make the tree differ from what log replay produces on
         // restart.

@@ -115,7 +115,8 @@ impl Clients {
         {
             // With `digest` identities, any client could blame the failure on any user.
             let verified = state.ids.iter().filter(|id| id.scheme != "digest");
-            let (ids, login) = (Vec::from_iter(verified.cloned()), Operation::named("login"));
+            let ids: Vec<_> = verified.cloned().collect();
+            let login = Operation::named("login");
             audit::log(self.session_of(conn), &ids, &login, "failure");
         }
     }

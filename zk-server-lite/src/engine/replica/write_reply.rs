@@ -77,7 +77,7 @@ impl Clients {
                 Some(PreparedOp::SetData { data, .. }) if op == OpCode::RECONFIG => {
                     let data = data
                         .clone()
-                        .map(|it| Bytes::copy_from_slice(&prepared.payload[it]));
+                        .map(|range| Bytes::copy_from_slice(&prepared.payload[range]));
                     GetDataResponse { data, stat }.encode(out);
                 }
                 Some(PreparedOp::SetData { .. } | PreparedOp::SetAcl { .. }) => {

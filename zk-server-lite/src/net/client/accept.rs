@@ -17,12 +17,13 @@ pub(crate) fn listen(
     address: SocketAddr,
     backlog: Option<u32>,
 ) -> io::Result<std::net::TcpListener> {
-    let socket = match address.ip() == Ipv4Addr::UNSPECIFIED {
-        true => match bind_socket((Ipv6Addr::UNSPECIFIED, address.port()).into()) {
+    let socket = if address.ip() == Ipv4Addr::UNSPECIFIED {
+        match bind_socket((Ipv6Addr::UNSPECIFIED, address.port()).into()) {
             Err(error) if !is_port_error(&error) => bind_socket(address)?,
             bound => bound?,
-        },
-        false => bind_socket(address)?,
+        }
+    } else {
+        bind_socket(address)?
     };
     let backlog = backlog.and_then(|backlog| i32::try_from(backlog).ok());
     socket.listen(backlog.unwrap_or(DEFAULT_BACKLOG))?;
@@ -33,9 +34,10 @@ pub(crate) fn listen(
 ///
 /// Both wildcards accept IPv4, whereas `::1` does not exist if IPv6 is disabled.
 pub(crate) fn connectable(address: SocketAddr) -> SocketAddr {
-    match address.ip().is_unspecified() {
-        true => (Ipv4Addr::LOCALHOST, address.port()).into(),
-        false => address,
+    if address.ip().is_unspecified() {
+        (Ipv4Addr::LOCALHOST, address.port()).into()
+    } else {
+        address
     }
 }
 

@@ -86,8 +86,8 @@ impl Authenticator {
         let digest = match RequestHeader::decode(&mut reader).map(|header| header.op) {
             // Only the second round of DIGEST-MD5 has a password.
             Ok(OpCode::SASL) => match (&self.sasl, SaslRequest::decode(&mut reader)) {
-                (Some((sasl, _)), Ok(it))
-                    if !sasl.may_block() && !it.token.as_bytes().is_empty() =>
+                (Some((sasl, _)), Ok(request))
+                    if !sasl.may_block() && !request.token.as_bytes().is_empty() =>
                 {
                     None
                 }
@@ -215,9 +215,10 @@ impl AuthState {
             let result = exchange.step(&token);
             Step::Sasl(exchange, result)
         };
-        match acceptor.may_block() {
-            true => self.running = Some(auth.offload(handle, step)),
-            false => drop(self.on_step(shared, auth, handle, step())?),
+        if acceptor.may_block() {
+            self.running = Some(auth.offload(handle, step));
+        } else {
+            drop(self.on_step(shared, auth, handle, step())?);
         }
         Ok(())
     }

@@ -250,9 +250,10 @@ impl Connection {
             return Ok(dropped_by_client(shared));
         }
         let may_be_tls_handshake = self.tls_mode.is_some() || self.is_in_tls_handshake();
-        let max_bytes = match may_be_tls_handshake || self.handle.is_tls() {
-            true => MAX_TLS_READ_BYTES,
-            false => buffers.read_buf.len(),
+        let max_bytes = if may_be_tls_handshake || self.handle.is_tls() {
+            MAX_TLS_READ_BYTES
+        } else {
+            buffers.read_buf.len()
         };
         let bytes_read = match self.handle.read(&mut buffers.read_buf[..max_bytes]) {
             Ok(0) => return Ok(dropped_by_client(shared)),

@@ -380,13 +380,12 @@ impl Poller<'_> {
                     .as_ref()
                     .filter(|auth| auth.is_in_tls_handshake())
             {
-                match auth.is_stalled(now) {
-                    true => stalled.push((index, id)),
-                    false => {
-                        let count = counts.entry(connection.handle.peer().ip()).or_insert(0);
-                        *count += 1;
-                        active.push((*count, (index, id)));
-                    }
+                if auth.is_stalled(now) {
+                    stalled.push((index, id));
+                } else {
+                    let count = counts.entry(connection.handle.peer().ip()).or_insert(0);
+                    *count += 1;
+                    active.push((*count, (index, id)));
                 }
             }
         }

@@ -368,15 +368,16 @@ async fn send(stream: &mut PeerStream, status: i32, token: Option<Vec<u8>>) -> i
 }
 
 async fn expect_magic(stream: &mut PeerStream) -> io::Result<()> {
-    match stream
+    if stream
         .skip_prefix(&const { AUTH_MAGIC.to_be_bytes() })
         .await?
     {
-        true => Ok(()),
-        false => Err(io::Error::new(
+        Ok(())
+    } else {
+        Err(io::Error::new(
             io::ErrorKind::InvalidData,
             "expected a SASL packet",
-        )),
+        ))
     }
 }
 

@@ -329,7 +329,7 @@ impl EventLoop {
 
     /// Returns whether `other` has this server's current quorum and election addresses.
     fn is_local(&self, other: &MemberConfig) -> bool {
-        let addresses = |it: &MemberConfig| (it.quorum_address(), it.election_port);
+        let addresses = |member: &MemberConfig| (member.quorum_address(), member.election_port);
         addresses(other) == addresses(&self.config.ensemble.local)
     }
 
@@ -543,18 +543,20 @@ impl EventLoop {
                     }
                 }
                 ConnectionAction::ConnectivityChanged(member, is_up) => {
-                    match is_up {
-                        true => drop(self.report.problems.remove(&member)),
-                        false => self.set_problem(
+                    if is_up {
+                        drop(self.report.problems.remove(&member));
+                    } else {
+                        self.set_problem(
                             member,
                             "closed the connection; if it is running, check that this is its \
                              election port",
-                        ),
+                        );
                     }
                     if self.should_log("peer connection change") {
-                        match is_up {
-                            true => tracing::info!(peer_sid = member.0, "connected to peer"),
-                            false => tracing::info!(peer_sid = member.0, "disconnected from peer"),
+                        if is_up {
+                            tracing::info!(peer_sid = member.0, "connected to peer");
+                        } else {
+                            tracing::info!(peer_sid = member.0, "disconnected from peer");
                         }
                     }
                     let event = PeerEvent::ElectionConnectionChanged(member, is_up);

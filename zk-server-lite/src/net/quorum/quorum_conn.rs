@@ -198,9 +198,10 @@ async fn read_loop(
     // Only the leader sends snapshots, and learners always initiate the connection. A snapshot is
     // therefore valid only on an outbound connection.
     let peer_is_leader = handshake.is_none();
-    let mut decoder = PacketDecoder::new(match peer_is_leader {
-        true => max_txn_bytes,
-        false => MAX_HANDSHAKE_BYTES,
+    let mut decoder = PacketDecoder::new(if peer_is_leader {
+        max_txn_bytes
+    } else {
+        MAX_HANDSHAKE_BYTES
     });
     let timeout = handshake.as_ref().map(|handshake| handshake.timeout);
     let deadline = Instant::now() + timeout.unwrap_or_default();

@@ -12,9 +12,10 @@ pub(super) enum PeerTls {}
 
 impl PeerTls {
     pub(super) fn load(security: &SecurityConfig) -> Result<Self, String> {
-        let key = match security.quorum.connect_with_tls {
-            true => "sslQuorum",
-            false => "portUnification",
+        let key = if security.quorum.connect_with_tls {
+            "sslQuorum"
+        } else {
+            "portUnification"
         };
         Err(security.blame(key, COMPILED_OUT))
     }

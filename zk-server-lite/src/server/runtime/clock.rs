@@ -47,8 +47,9 @@ impl TimeSource {
     /// Fails if the caller's timers use another clock. Timeouts on one side would then fire while
     /// no time passes on the other.
     pub(crate) fn check_caller(&self) -> io::Result<()> {
-        let is_current =
-            |runtime: &Handle| Handle::try_current().is_ok_and(|it| it.id() == runtime.id());
+        let is_current = |runtime: &Handle| {
+            Handle::try_current().is_ok_and(|current| current.id() == runtime.id())
+        };
         let reason = match self {
             Self::System if is_time_paused() => {
                 "the server runs on real time, but the caller's time is paused; pause time first, \

@@ -95,9 +95,10 @@ async fn run_periodically(
     loop {
         ticks.tick().await;
         let work = Arc::clone(&work);
-        match has_threads {
-            true => run_blocking(name, move || work()).await,
-            false => work(),
+        if has_threads {
+            run_blocking(name, move || work()).await;
+        } else {
+            work();
         }
     }
 }

@@ -122,7 +122,7 @@ fn dispatch_incoming(
             engine.tick_quorum(now, shared.clock.wall_ms());
         }
         // Discard a partially received snapshot if either side has closed the connection.
-        snapshot.take_if(|it| !engine.expects_snapshot(it.conn_id))
+        snapshot.take_if(|snapshot| !engine.expects_snapshot(snapshot.conn_id))
     })?;
     // Freeing a large tree can be slow, so do it outside the engine lock.
     drop(abandoned);
@@ -159,7 +159,7 @@ fn read_snapshot_chunk(
 ) -> Result<Option<(PeerEvent, Option<StagedFile>)>, ShuttingDown> {
     // Acknowledge first, so that the leader prepares the next chunk while this one is decoded.
     quorum.peer.transport.ack_snapshot_chunk(conn_id);
-    let Some(mut snapshot) = slot.take_if(|it| it.conn_id == conn_id) else {
+    let Some(mut snapshot) = slot.take_if(|snapshot| snapshot.conn_id == conn_id) else {
         return Ok(None);
     };
     if let Err(error) = snapshot.write(shared, chunk) {

@@ -129,10 +129,11 @@ impl QuorumIo {
 
     /// Records a membership change, and moves the client port if this server's line requires it.
     fn set_membership(&self, membership: &Membership) {
-        let client_address = |it: &Membership| it.member(self.peer.id)?.client_address.clone();
+        let client_address =
+            |membership: &Membership| membership.member(self.peer.id)?.client_address.clone();
         let previous = std::mem::replace(&mut *self.membership.lock(), membership.clone());
-        let moved =
-            client_address(membership).filter(|it| Some(it) != client_address(&previous).as_ref());
+        let moved = client_address(membership)
+            .filter(|address| Some(address) != client_address(&previous).as_ref());
         let Some((host, port)) = moved.filter(|_| self.has_threads) else {
             return;
         };

@@ -184,9 +184,10 @@ impl Shared {
         {
             std::thread::park_timeout(Duration::from_millis(5));
         }
-        match self.hooks.is_crashed() {
-            true => Err(ShuttingDown),
-            false => Ok(()),
+        if self.hooks.is_crashed() {
+            Err(ShuttingDown)
+        } else {
+            Ok(())
         }
     }
 
@@ -240,7 +241,7 @@ impl Shared {
 
     /// Returns the state of a stopped server that has no data directory.
     pub(crate) fn into_memory_state(self: Arc<Self>) -> Option<(Database, Secret)> {
-        let shared = Arc::into_inner(self).filter(|it| it.config.data_dir.is_none())?;
+        let shared = Arc::into_inner(self).filter(|shared| shared.config.data_dir.is_none())?;
         shared.locked.into_unpoisoned()?.engine.into_state()
     }
 
@@ -336,7 +337,7 @@ impl Shared {
             && let Some(frame) = scratch.frames.front()
             && admit(frame)
             && (self.hooks.interceptor())
-                .is_none_or(|it| it.admit_frame(&locked.engine, conn, frame))
+                .is_none_or(|interceptor| interceptor.admit_frame(&locked.engine, conn, frame))
             && locked.engine.handle_frame(conn.id, frame, now, wall)
         {
             if let Some(interceptor) = self.hooks.interceptor() {

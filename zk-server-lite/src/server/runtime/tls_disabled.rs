@@ -18,9 +18,10 @@ pub(crate) struct TlsAcceptor(Infallible);
 
 impl TlsAcceptor {
     pub(crate) fn load(security: &SecurityConfig) -> Result<Self, String> {
-        let key = match security.lines.contains_key("secureClientPort") {
-            true => "secureClientPort",
-            false => "client.portUnification",
+        let key = if security.lines.contains_key("secureClientPort") {
+            "secureClientPort"
+        } else {
+            "client.portUnification"
         };
         Err(security.blame(key, COMPILED_OUT))
     }

@@ -103,19 +103,44 @@ impl DataTree {
     ) -> Option<Stat> {
         let (zxid, time) = (header.zxid, header.time);
         let id = match txn {
-            Txn::Create(it) | Txn::Create2(it) => {
-                let owner = if it.ephemeral { header.client_id.0 } else { 0 };
-                let new = self.new_node(&it.path, &it.data, &it.acl, owner, it.parent_cversion);
+            Txn::Create(create) | Txn::Create2(create) => {
+                let owner = if create.ephemeral {
+                    header.client_id.0
+                } else {
+                    0
+                };
+                let new = self.new_node(
+                    &create.path,
+                    &create.data,
+                    &create.acl,
+                    owner,
+                    create.parent_cversion,
+                );
                 self.create(zxid, time, &new, changes)
             }
-            Txn::CreateContainer(it) => {
-                let (owner, cversion) = (EphemeralOwner::Container, Some(it.parent_cversion));
-                let new = self.new_node(&it.path, &it.data, &it.acl, owner.to_stored(), cversion);
+            Txn::CreateContainer(create) => {
+                let (owner, cversion) = (EphemeralOwner::Container, Some(create.parent_cversion));
+                let new = self.new_node(
+                    &create.path,
+                    &create.data,
+                    &create.acl,
+                    owner.to_stored(),
+                    cversion,
+                );
                 self.create(zxid, time, &new, changes)
             }
-            Txn::CreateTtl(it) => {
-                let (owner, cversion) = (EphemeralOwner::Ttl(it.ttl), Some(it.parent_cversion));
-                let new = self.new_node(&it.path, &it.data, &it.acl, owner.to_stored(), cversion);
+            Txn::CreateTtl(create) => {
+                let (owner, cversion) = (
+                    EphemeralOwner::Ttl(create.ttl),
+                    Some(create.parent_cversion),
+                );
+                let new = self.new_node(
+                    &create.path,
+                    &create.data,
+                    &create.acl,
+                    owner.to_stored(),
+                    cversion,
+                );
                 self.create(zxid, time, &new, changes)
             }
             Txn::Delete(delete) | Txn::DeleteContainer(delete) => {

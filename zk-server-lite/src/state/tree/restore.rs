@@ -143,7 +143,7 @@ impl DataTree {
     pub fn finish_restore(&mut self, is_alive: impl Fn(SessionId) -> bool) -> bool {
         let owners = self.orphan_owners(is_alive);
         let orphans: Vec<_> = owners
-            .flat_map(|it| &self.ephemerals[&it])
+            .flat_map(|owner| &self.ephemerals[&owner])
             .cloned()
             .collect();
         for path in &orphans {

@@ -323,7 +323,7 @@ impl ZkEnsemble {
         let address = address.map_err(StartError::system("get a member's client address"))?;
         line.client_address = address
             .map(connectable)
-            .map(|it| (it.ip().to_string(), it.port()));
+            .map(|address| (address.ip().to_string(), address.port()));
         Ok((line, port))
     }
 
@@ -391,7 +391,7 @@ impl MemberStorage {
         let files = self
             .dir
             .iter()
-            .flat_map(|dir| ["zoo.cfg", "zoo.cfg.dynamic.next"].map(|it| dir.join(it)));
+            .flat_map(|dir| ["zoo.cfg", "zoo.cfg.dynamic.next"].map(|name| dir.join(name)));
         files
             .filter(|file| file.exists())
             .try_for_each(std::fs::remove_file)

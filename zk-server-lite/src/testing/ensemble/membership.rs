@@ -142,9 +142,11 @@ impl ZkEnsemble {
             let members = committed
                 .members()
                 .iter()
-                .filter(|it| it.id != id)
+                .filter(|member| member.id != id)
                 .chain(line);
-            let members: Vec<_> = members.map(|it| format!("server.{}={it}", it.id)).collect();
+            let members: Vec<_> = members
+                .map(|member| format!("server.{}={member}", member.id))
+                .collect();
             let members = members.join(",");
             let request = ReconfigRequest {
                 new_members: members.as_str().into(),

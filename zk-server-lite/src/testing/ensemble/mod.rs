@@ -148,7 +148,7 @@ impl ZkEnsemble {
             .map(|(_, (initial, server))| {
                 server
                     .addr()
-                    .map_or_else(|| initial.clone(), |it| it.to_string())
+                    .map_or_else(|| initial.clone(), |address| address.to_string())
             });
         addresses.collect::<Vec<_>>().join(",")
     }
@@ -268,7 +268,8 @@ impl ZkEnsemble {
     pub async fn wait_until_serving(&self) {
         let running = || (0..self.len()).filter_map(|index| Some((index, self.member(index)?)));
         let all_agree = |roles: &[Role]| {
-            let agrees = |index| find_leader(roles).is_some_and(|it| is_led_by(roles, index, it));
+            let agrees =
+                |index| find_leader(roles).is_some_and(|leader| is_led_by(roles, index, leader));
             running().all(|(index, _)| agrees(index)).then_some(())
         };
         self.transport.wait_for(all_agree).await;
