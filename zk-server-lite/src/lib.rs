@@ -92,6 +92,14 @@
             `unstable-internals` is enabled"
     )
 )]
+#![cfg_attr(
+    not(test),
+    warn(
+        clippy::disallowed_names,
+        clippy::from_iter_instead_of_collect,
+        clippy::match_bool
+    )
+)]
 
 #[cfg(feature = "unstable-internals")]
 #[doc(hidden)]

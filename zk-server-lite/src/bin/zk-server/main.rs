@@ -4,6 +4,15 @@
 //! requested shutdown, 1 if the server fails during or after startup, and 2 if the command line or
 //! configuration is invalid.
 
+#![cfg_attr(
+    not(test),
+    warn(
+        clippy::disallowed_names,
+        clippy::from_iter_instead_of_collect,
+        clippy::match_bool
+    )
+)]
+
 mod sys;
 
 use std::io::Write;
