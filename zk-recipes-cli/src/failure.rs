@@ -129,12 +129,11 @@ impl Failure {
             return Self::with_status(EXIT_UNREACHABLE, reason);
         }
         // A server that accepted the connection is running, so the address is probably right.
-        let hint = match reason.contains(CLOSED_BY_SERVER) {
-            true => {
-                "a member without a quorum refuses sessions, so run `zk status`; if it is \
+        let hint = if reason.contains(CLOSED_BY_SERVER) {
+            "a member without a quorum refuses sessions, so run `zk status`; if it is \
                  read-only, --read-only allows stale reads"
-            }
-            false => "check the connect string in -s or ZK_SERVERS",
+        } else {
+            "check the connect string in -s or ZK_SERVERS"
         };
         Self::with_status(EXIT_UNREACHABLE, format!("{reason}; {hint}"))
     }

@@ -19,12 +19,15 @@ pub(crate) fn parse_acl(text: &str) -> Result<Vec<Acl>, String> {
         .map(|(number, entry)| {
             // Do not quote the entry if the ACL may contain a password. Passwords can contain
             // commas and colons, so any entry could be part of one.
-            parse_entry(entry).map_err(|reason| match suggests_credentials(text) {
-                true => format!(
-                    "invalid ACL entry {number}: expected scheme:id:perms, where perms is a subset \
-                     of cdrwa"
-                ),
-                false => reason,
+            parse_entry(entry).map_err(|reason| {
+                if suggests_credentials(text) {
+                    format!(
+                        "invalid ACL entry {number}: expected scheme:id:perms, where perms is a \
+                         subset of cdrwa"
+                    )
+                } else {
+                    reason
+                }
             })
         })
         .collect()

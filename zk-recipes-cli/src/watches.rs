@@ -150,9 +150,10 @@ pub(crate) async fn add_persistent_watch(
     is_recursive: bool,
 ) -> Result<PersistentWatch, Failure> {
     let watch = client.watch(path).buffer(MAX_BUFFERED_EVENTS);
-    let watch = match is_recursive {
-        true => watch.recursive(),
-        false => watch,
+    let watch = if is_recursive {
+        watch.recursive()
+    } else {
+        watch
     };
     Ok(watch.await?)
 }

@@ -152,10 +152,12 @@ impl Command {
             Self::Edit(_) | Self::Shell(_) | Self::Top(_) => true,
             _ => false,
         };
-        match reads_stdin {
-            true => TerminalUse::Stdin,
-            false if handles_signals || child_command.is_some() => TerminalUse::Signals,
-            false => TerminalUse::OutputOnly,
+        if reads_stdin {
+            TerminalUse::Stdin
+        } else if handles_signals || child_command.is_some() {
+            TerminalUse::Signals
+        } else {
+            TerminalUse::OutputOnly
         }
     }
 

@@ -135,10 +135,13 @@ impl Held for SessionHold {
     fn state(&self) -> LockState {
         let state = self.client.state();
         match state.session_id() {
-            Some(current) if current == self.session_id => match state.is_connected() {
-                true => LockState::Held,
-                false => LockState::Suspended,
-            },
+            Some(current) if current == self.session_id => {
+                if state.is_connected() {
+                    LockState::Held
+                } else {
+                    LockState::Suspended
+                }
+            }
             _ => LockState::Lost(LossReason::SessionEnded),
         }
     }

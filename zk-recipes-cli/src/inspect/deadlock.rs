@@ -80,7 +80,10 @@ impl WaitGraph {
         let queues = &contenders.by_recipe;
         let mutex = queues.iter().find(|(kind, _)| *kind == RecipeKind::Mutex);
         // A standby candidate is not stuck.
-        for (kind, queue) in queues.iter().filter(|it| it.0 != RecipeKind::LeaderLatch) {
+        for (kind, queue) in queues
+            .iter()
+            .filter(|(kind, _)| *kind != RecipeKind::LeaderLatch)
+        {
             // The server hides the session of a node that the client may not read.
             coverage.denied += usize::from(queue.iter().any(|one| one.fencing_token.get() == 0));
             let is_semaphore = matches!(kind, RecipeKind::Semaphore | RecipeKind::KazooSemaphore);
@@ -132,7 +135,8 @@ impl WaitGraph {
                 return false;
             };
             let retain = |parties: &mut Parties, others: &Parties| {
-                parties.retain(|id, it| others.get(id).is_some_and(|o| o.attempt == it.attempt));
+                parties
+                    .retain(|id, party| others.get(id).is_some_and(|o| o.attempt == party.attempt));
             };
             let holders = lock.holders.len();
             retain(&mut lock.holders, &other.holders);
@@ -145,11 +149,12 @@ impl WaitGraph {
     /// Returns the locks that cannot become available because they depend on a cycle.
     fn stuck_locks(&self, with_uncertain: bool) -> Vec<&Lock> {
         let locks = self.locks.values();
-        let mut locks: Vec<_> = (locks.filter(|it| with_uncertain || !it.is_uncertain)).collect();
+        let mut locks: Vec<_> =
+            (locks.filter(|lock| with_uncertain || !lock.is_uncertain)).collect();
         loop {
             let waiting: Sessions = locks
                 .iter()
-                .flat_map(|it| it.waiters.keys())
+                .flat_map(|lock| lock.waiters.keys())
                 .copied()
                 .collect();
             let before = locks.len();
@@ -183,13 +188,15 @@ impl WaitGraph {
             let selected = self
                 .locks
                 .values()
-                .filter(|it| path.is_none_or(|p| p == &*it.path));
+                .filter(|lock| path.is_none_or(|p| p == &*lock.path));
             let selected = selected.filter(|lock| {
                 let is_stuck = |id| forward.0.contains_key(id);
                 !lock.is_semaphore || lock.holders.keys().all(is_stuck)
             });
-            let mut pending: Sessions =
-                selected.flat_map(|it| it.holders.keys()).copied().collect();
+            let mut pending: Sessions = selected
+                .flat_map(|lock| lock.holders.keys())
+                .copied()
+                .collect();
             pending.extend(forward.reachable(pending.iter().copied().collect()));
             while let Some(session) = pending.pop_first() {
                 let group = &forward.reachable(vec![session]) & &backward.reachable(vec![session]);

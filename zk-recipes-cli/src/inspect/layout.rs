@@ -116,7 +116,9 @@ pub(crate) fn consolidate(found: &Recipes) -> Recipes {
             Layout::Queue => {
                 // Claims pass for items if the sampled one was released before it could be read.
                 recipes.remove(&(format!("{path}{CLAIMS_SUFFIX}"), Layout::Queue));
-                if let Some(queue) = owner(DEAD_LETTERS_SUFFIX).filter(|it| !it.ends_with('/')) {
+                if let Some(queue) =
+                    owner(DEAD_LETTERS_SUFFIX).filter(|queue| !queue.ends_with('/'))
+                {
                     recipes.remove(recipe);
                     recipes.insert((queue.to_owned(), Layout::Queue));
                 }

@@ -48,7 +48,8 @@ pub(crate) async fn read_lock(
     let lock = path.strip_suffix(KAZOO_SEMAPHORE_SUFFIX).unwrap_or(path);
     let [locks, leases] = ["locks", "leases"].map(|name| child_path(lock, name));
     let kazoo = format!("{lock}{KAZOO_SEMAPHORE_SUFFIX}");
-    let stats = join_all([lock, &locks, &leases, &kazoo].map(|it| client.exists(it).send())).await;
+    let stats =
+        join_all([lock, &locks, &leases, &kazoo].map(|path| client.exists(path).send())).await;
     // Reading the lock reports any error that matters.
     let stats = stats.into_iter().filter_map(|stat| stat.ok().flatten());
     let nodes: usize = stats
@@ -58,9 +59,10 @@ pub(crate) async fn read_lock(
     if bytes > max_bytes {
         return Ok(LockRead::TooLarge(nodes));
     }
-    let _turn = match bytes > SMALL_LOCK_BYTES {
-        true => Some(scan::listing_turn().await),
-        false => None,
+    let _turn = if bytes > SMALL_LOCK_BYTES {
+        Some(scan::listing_turn().await)
+    } else {
+        None
     };
     Contenders::read(client, path).await.map(LockRead::Read)
 }
@@ -152,7 +154,7 @@ impl DeadlockSearch {
         let (start, focus, mut cycles) = (Instant::now(), focus.as_str(), None);
         // An uncertain cycle may hide a real one.
         let is_found =
-            |cycles: &Option<Vec<Cycle>>| cycles.iter().flatten().any(|it| !it.is_uncertain);
+            |cycles: &Option<Vec<Cycle>>| cycles.iter().flatten().any(|cycle| !cycle.is_uncertain);
         while !is_found(&cycles) && !scan.coverage.is_finished && start.elapsed() < timeout {
             let listings = scan.next_batch(client).await?;
             on_progress(listings.len());

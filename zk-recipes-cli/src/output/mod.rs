@@ -226,9 +226,10 @@ fn escape_controls(json: String) -> String {
     }
     let mut escaped = String::with_capacity(json.len());
     for ch in json.chars() {
-        match ch.is_control() {
-            true => escaped.push_str(&format!("\\u{:04x}", u32::from(ch))),
-            false => escaped.push(ch),
+        if ch.is_control() {
+            escaped.push_str(&format!("\\u{:04x}", u32::from(ch)));
+        } else {
+            escaped.push(ch);
         }
     }
     escaped

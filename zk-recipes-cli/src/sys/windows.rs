@@ -58,7 +58,9 @@ impl SignalStream {
 /// Runs `main` with a stack of 8 MiB. The main thread has 1 or 2 MiB, which a debug build overflows.
 pub(crate) fn with_large_stack(main: fn() -> ExitCode) -> ExitCode {
     match thread::Builder::new().stack_size(8 << 20).spawn(main) {
-        Ok(thread) => thread.join().unwrap_or_else(|it| panic::resume_unwind(it)),
+        Ok(thread) => thread
+            .join()
+            .unwrap_or_else(|payload| panic::resume_unwind(payload)),
         Err(_) => main(),
     }
 }

@@ -94,9 +94,10 @@ impl Discovery {
     }
 
     fn recipes(&self) -> Recipes {
-        match self.scan.coverage.is_finished {
-            true => layout::consolidate(&self.found),
-            false => layout::consolidate(&(&self.found | &self.previous)),
+        if self.scan.coverage.is_finished {
+            layout::consolidate(&self.found)
+        } else {
+            layout::consolidate(&(&self.found | &self.previous))
         }
     }
 
@@ -135,8 +136,11 @@ impl Discovery {
         cost: &mut Cost,
     ) -> Result<(), Error> {
         let is_internal =
-            |path| layout::possible_owner(path).is_some_and(|it| self.found.contains(&it));
-        let listings = Vec::from_iter(listings.iter().filter(|it| !is_internal(&it.path)));
+            |path| layout::possible_owner(path).is_some_and(|owner| self.found.contains(&owner));
+        let listings: Vec<_> = listings
+            .iter()
+            .filter(|listing| !is_internal(&listing.path))
+            .collect();
         let samples = stream::iter(&listings).map(|listing| sample(client, listing));
         let samples: Vec<_> = samples.buffered(MAX_CONCURRENT_READS).try_collect().await?;
         for (Listing { path, names }, (layout, sample_cost)) in listings.iter().zip(samples) {
@@ -265,7 +269,7 @@ async fn read_all(
     let cycles = |is_uncertain| -> Value {
         let cycles = cycles.iter().take(MAX_CYCLES);
         cycles
-            .filter(|it| it.is_uncertain == is_uncertain)
+            .filter(|cycle| cycle.is_uncertain == is_uncertain)
             .map(cycle_json)
             .collect()
     };
@@ -406,7 +410,10 @@ impl Reading<'_> {
         Ok(Some(match self.list(client, path).await {
             Err(error) if matches!(error.kind(), ErrorKind::ReplyTooLarge { .. }) => upper_bound,
             names => (
-                names?.iter().filter(|it| layout::is_queue_item(it)).count(),
+                names?
+                    .iter()
+                    .filter(|name| layout::is_queue_item(name))
+                    .count(),
                 true,
             ),
         }))

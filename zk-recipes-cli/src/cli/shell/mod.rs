@@ -73,9 +73,10 @@ impl Shell {
                 output.ensure_newline = true;
                 let notifier = Notifier::new(output.clone(), event_tx);
                 let repl = Repl::new(session.settings(), output, notifier);
-                match can_edit() {
-                    true => repl.run_interactive(event_rx, self.stop).await,
-                    false => repl.run_script(event_rx, self.stop).await,
+                if can_edit() {
+                    repl.run_interactive(event_rx, self.stop).await
+                } else {
+                    repl.run_script(event_rx, self.stop).await
                 }
             })
             .await

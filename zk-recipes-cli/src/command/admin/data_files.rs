@@ -73,7 +73,9 @@ impl Verify {
             Ok(replay) => (replay, None),
             Err(error) => (None, Some(describe(&error))),
         };
-        let (last_zxid, mismatch) = replay.map(|it| (it.last_zxid, it.mismatch)).unzip();
+        let (last_zxid, mismatch) = replay
+            .map(|replay| (replay.last_zxid, replay.mismatch))
+            .unzip();
         if let Some((path, damage)) = mismatch.flatten() {
             let Some(report) = reports.iter_mut().find(|report| report.path == path) else {
                 return Err(Failure::new(view::describe_damage(&path, &damage)));
@@ -122,12 +124,13 @@ impl Repair {
             found: &found,
             is_applied: self.apply,
         })?;
-        match found.is_needed() && !self.apply {
-            true => Err(Failure::new(
+        if found.is_needed() && !self.apply {
+            Err(Failure::new(
                 "nothing was changed. Check that a separate dataLogDir is mounted and passed with \
                  --log-dir. To accept this loss, add --apply",
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 }
@@ -139,18 +142,20 @@ fn conclude(reports: &[FileReport], replay_error: Option<String>) -> Result<(), 
         .flat_map(|report| report.damage.iter().map(|damage| (&report.path, damage)));
     let is_torn = |(_, damage): (_, &Damage)| damage.kind == DamageKind::TornTail;
     let is_only_torn = all_damage.clone().all(is_torn);
-    let status = match is_only_torn && replay_error.is_none() {
-        true => EXIT_TORN_TAIL,
-        false => EXIT_FAILURE,
+    let status = if is_only_torn && replay_error.is_none() {
+        EXIT_TORN_TAIL
+    } else {
+        EXIT_FAILURE
     };
     let problems = all_damage.map(|(path, damage)| view::describe_damage(path, damage));
     // After corruption, the replay error would only repeat it.
     let problems: Vec<_> = problems
         .chain(replay_error.filter(|_| is_only_torn))
         .collect();
-    match problems.is_empty() {
-        true => Ok(()),
-        false => Err(Failure::with_status(status, problems.join("; "))),
+    if problems.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::with_status(status, problems.join("; ")))
     }
 }
 

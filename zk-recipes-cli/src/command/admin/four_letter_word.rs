@@ -66,9 +66,10 @@ impl FourLetterWord {
                 )),
             }
         }
-        match errors.is_empty() {
-            true => Ok(()),
-            false => Err(Failure::new(errors.join("; "))),
+        if errors.is_empty() {
+            Ok(())
+        } else {
+            Err(Failure::new(errors.join("; ")))
         }
     }
 }

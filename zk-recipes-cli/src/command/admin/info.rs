@@ -47,13 +47,15 @@ pub(crate) struct Config {
 impl Config {
     pub(crate) async fn run(self, session: &Session, output: &mut Output) -> Result<(), Failure> {
         let get = session.root_client()?.get_data(CONFIG_PATH);
-        let (node, watch) = match self.watch {
-            true => get.watch().await.map(|(node, watch)| (node, Some(watch)))?,
-            false => (get.await?, None),
+        let (node, watch) = if self.watch {
+            get.watch().await.map(|(node, watch)| (node, Some(watch)))?
+        } else {
+            (get.await?, None)
         };
-        let data = match self.clients {
-            true => connect_string(&node.data)?.into(),
-            false => node.data,
+        let data = if self.clients {
+            connect_string(&node.data)?.into()
+        } else {
+            node.data
         };
         output.print(&view::Data {
             path: CONFIG_PATH,

@@ -57,9 +57,12 @@ fn is_config_line(line: &str) -> bool {
 
 /// Joins server specifications with commas, adding the `server.` prefix where it is missing.
 fn format_servers(servers: &[String]) -> String {
-    let servers = servers.iter().map(|server| match is_config_line(server) {
-        true => server.clone(),
-        false => format!("server.{server}"),
+    let servers = servers.iter().map(|server| {
+        if is_config_line(server) {
+            server.clone()
+        } else {
+            format!("server.{server}")
+        }
     });
     servers.collect::<Vec<_>>().join(",")
 }

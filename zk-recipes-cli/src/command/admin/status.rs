@@ -205,7 +205,10 @@ fn infer_leader(members: &mut [MemberStatus]) {
     let is_whole = size == members.len() && size == learners + 1;
     let may_lead = !members.iter().any(|member| has_role(member, "leader"))
         && (learners > 0 || members.len() == 1);
-    for member in members.iter_mut().filter(|it| has_role(it, "not-serving")) {
+    for member in members
+        .iter_mut()
+        .filter(|member| has_role(member, "not-serving"))
+    {
         if is_whole {
             member.role = Some("leader".to_owned());
             member.error =
@@ -223,7 +226,8 @@ fn verdict(members: &[MemberStatus]) -> Verdict {
         member.role.as_deref() == Some("leader") && member.can_commit == Some(true)
     };
     if roles().any(|role| role == "standalone") {
-        let responds = |it: &&MemberStatus| it.role.is_some() || it.can_commit == Some(true);
+        let responds =
+            |member: &&MemberStatus| member.role.is_some() || member.can_commit == Some(true);
         match members.iter().filter(responds).count() {
             1 => Verdict::Standalone,
             _ => Verdict::Split,

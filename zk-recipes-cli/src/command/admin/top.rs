@@ -107,9 +107,10 @@ fn check_quorum(samples: &[Sample]) -> Result<(), Failure> {
     if samples.is_empty() || roles.any(claims_quorum) {
         return Ok(());
     }
-    let verdict = match samples.iter().all(|sample| sample.error.is_some()) {
-        true => Verdict::Unreachable,
-        false => Verdict::NoQuorum,
+    let verdict = if samples.iter().all(|sample| sample.error.is_some()) {
+        Verdict::Unreachable
+    } else {
+        Verdict::NoQuorum
     };
     let state = |sample: &Sample| {
         let error = sample.error.as_ref().map(ToString::to_string);

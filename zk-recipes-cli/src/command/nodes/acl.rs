@@ -93,9 +93,10 @@ impl SetAcl {
             set = set.version(version);
         }
         let stat = set.await?;
-        let mut pending = match self.recursive {
-            true => vec![path.to_owned()],
-            false => Vec::new(),
+        let mut pending = if self.recursive {
+            vec![path.to_owned()]
+        } else {
+            Vec::new()
         };
         while let Some(parent) = pending.pop() {
             let children = match client.get_children(&parent).await {

@@ -185,9 +185,10 @@ impl<'a> Side<'a> {
     }
 
     fn contextualize(&self, failure: Failure) -> Failure {
-        match self.is_on_target {
-            true => failure.for_target(self.session.create_chroot_command()),
-            false => failure,
+        if self.is_on_target {
+            failure.for_target(self.session.create_chroot_command())
+        } else {
+            failure
         }
     }
 

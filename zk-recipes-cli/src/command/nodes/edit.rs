@@ -117,9 +117,10 @@ impl Edit {
 /// names.
 fn shell_quote(path: &str) -> String {
     let is_plain = |ch: char| ch.is_alphanumeric() || "/._:-".contains(ch);
-    match path.chars().all(is_plain) {
-        true => path.to_owned(),
-        false => format!("'{}'", path.replace('\'', r"'\''")),
+    if path.chars().all(is_plain) {
+        path.to_owned()
+    } else {
+        format!("'{}'", path.replace('\'', r"'\''"))
     }
 }
 
@@ -147,9 +148,10 @@ fn draft_suffix(path: &str, data: &[u8]) -> String {
         let value = serde_json::from_slice(data);
         matches!(value, Ok(Value::Object(_) | Value::Array(_)))
     };
-    match !name.contains('.') && is_json() {
-        true => format!("-{name}.json"),
-        false => format!("-{name}"),
+    if !name.contains('.') && is_json() {
+        format!("-{name}.json")
+    } else {
+        format!("-{name}")
     }
 }
 

@@ -130,12 +130,11 @@ fn parse_char_class(rest: &mut Chars<'_>) -> Result<String, String> {
         is_first = false;
         let from = next(rest).ok_or_else(unclosed)?;
         let is_range = rest.as_str().starts_with('-') && !rest.as_str().starts_with("-]");
-        let to = match is_range {
-            true => {
-                rest.next();
-                next(rest).ok_or_else(unclosed)?
-            }
-            false => from,
+        let to = if is_range {
+            rest.next();
+            next(rest).ok_or_else(unclosed)?
+        } else {
+            from
         };
         // Use hex escapes so that no character has a special meaning in the regex.
         class += &format!("\\x{{{:x}}}-\\x{{{:x}}}", u32::from(from), u32::from(to));

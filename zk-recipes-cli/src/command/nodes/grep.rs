@@ -95,9 +95,10 @@ impl Grep {
     }
 
     fn build_regex(&self) -> Result<Regex, Failure> {
-        let pattern = match self.fixed_strings {
-            true => regex::escape(&self.pattern),
-            false => self.pattern.clone(),
+        let pattern = if self.fixed_strings {
+            regex::escape(&self.pattern)
+        } else {
+            self.pattern.clone()
         };
         let built = RegexBuilder::new(&pattern)
             .case_insensitive(self.ignore_case)
@@ -128,9 +129,12 @@ impl Grep {
             .filter(|(_, line)| pattern.is_match(line) != self.invert_match);
         let is_text = self.text || std::str::from_utf8(data).is_ok() && !data.contains(&0);
         if self.files_with_matches || !is_text {
-            let first_match = lines.next().map(|_| match self.files_with_matches {
-                true => Match::Node { path },
-                false => Match::Binary { path },
+            let first_match = lines.next().map(|_| {
+                if self.files_with_matches {
+                    Match::Node { path }
+                } else {
+                    Match::Binary { path }
+                }
             });
             return first_match.into_iter().collect();
         }

@@ -32,16 +32,18 @@ impl Ls {
     pub(crate) async fn run(self, session: &Session, output: &mut Output) -> Result<(), Failure> {
         let (client, path) = (session.client()?, &self.path);
         if self.recursive {
-            let watch = match self.watch {
-                true => Some(add_persistent_watch(client, path, true).await?),
-                false => None,
+            let watch = if self.watch {
+                Some(add_persistent_watch(client, path, true).await?)
+            } else {
+                None
             };
             let mut paths = Vec::new();
             let (tree, walk_result) = read_tree(client, path).await?;
             collect_paths(&tree, "", &mut paths);
-            let stat = match self.stat {
-                true => client.exists(path).await?,
-                false => None,
+            let stat = if self.stat {
+                client.exists(path).await?
+            } else {
+                None
             };
             output.print(&view::Paths {
                 path,
@@ -67,12 +69,12 @@ impl Ls {
             .await;
         }
         let get = client.get_children(path);
-        let (mut children, watch) = match self.watch {
-            true => get
-                .watch()
+        let (mut children, watch) = if self.watch {
+            get.watch()
                 .await
-                .map(|(children, watch)| (children, Some(watch)))?,
-            false => (get.await?, None),
+                .map(|(children, watch)| (children, Some(watch)))?
+        } else {
+            (get.await?, None)
         };
         children.names.sort_unstable();
         output.print(&view::Children {
@@ -120,13 +122,15 @@ async fn read_tree(client: &Client, root: &str) -> Result<(Tree, Result<(), Fail
             parent.children.push(tree);
         }
         let Some(Node { path, .. }) = node else {
-            let walk_result = match walk.has_skipped {
-                true => Err(Failure::silent(EXIT_FAILURE)),
-                false => Ok(()),
+            let walk_result = if walk.has_skipped {
+                Err(Failure::silent(EXIT_FAILURE))
+            } else {
+                Ok(())
             };
-            return match stack.is_empty() {
-                true => Err(Failure::silent(EXIT_FAILURE)),
-                false => Ok((stack.remove(0), walk_result)),
+            return if stack.is_empty() {
+                Err(Failure::silent(EXIT_FAILURE))
+            } else {
+                Ok((stack.remove(0), walk_result))
             };
         };
         let name = match path.rsplit_once('/') {

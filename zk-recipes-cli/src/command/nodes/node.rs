@@ -50,9 +50,10 @@ pub(crate) struct Get {
 impl Get {
     pub(crate) async fn run(self, session: &Session, output: &mut Output) -> Result<(), Failure> {
         let get = session.client()?.get_data(&self.path);
-        let (node, watch) = match self.watch {
-            true => get.watch().await.map(|(node, watch)| (node, Some(watch)))?,
-            false => (get.await?, None),
+        let (node, watch) = if self.watch {
+            get.watch().await.map(|(node, watch)| (node, Some(watch)))?
+        } else {
+            (get.await?, None)
         };
         output.print(&view::Data {
             path: &self.path,
@@ -135,9 +136,10 @@ impl Set {
                 "no data given; pass it after the path (\"\" for empty data) or use --file",
             ));
         };
-        let data = match self.base64 {
-            true => decode_base64(&data)?,
-            false => data,
+        let data = if self.base64 {
+            decode_base64(&data)?
+        } else {
+            data
         };
         let mut set = session.client()?.set_data(&self.path, data);
         if let Some(version) = self.version {
@@ -338,12 +340,13 @@ impl StatCommand {
     pub(crate) async fn run(self, session: &Session, output: &mut Output) -> Result<(), Failure> {
         let path = self.path.as_str();
         let exists = session.client()?.exists(path);
-        let (stat, watch) = match self.watch {
-            true => exists
+        let (stat, watch) = if self.watch {
+            exists
                 .watch()
                 .await
-                .map(|(stat, watch)| (stat, Some(watch)))?,
-            false => (exists.await?, None),
+                .map(|(stat, watch)| (stat, Some(watch)))?
+        } else {
+            (exists.await?, None)
         };
         let Some(stat) = stat else {
             if session.watches().is_some() {

@@ -54,9 +54,10 @@ impl TargetEnsemble {
             }
             _ => parse_credentials(&self.to_auth)?,
         };
-        Ok(Some(match auth.is_empty() {
-            true => session.with_servers(servers),
-            false => session.with_servers_and_auth(servers, auth),
+        Ok(Some(if auth.is_empty() {
+            session.with_servers(servers)
+        } else {
+            session.with_servers_and_auth(servers, auth)
         }))
     }
 }

@@ -135,7 +135,7 @@ impl Explain {
             if !recipes.is_empty() {
                 let (paths, statuses): (Vec<_>, Vec<_>) = recipes.into_iter().unzip();
                 let recipes = paths.iter().zip(statuses);
-                let recipes = recipes.map(|(path, it)| Ok(view::RecipeStatus(path, it?)));
+                let recipes = recipes.map(|(path, status)| Ok(view::RecipeStatus(path, status?)));
                 return Ok(output.print(&view::RecipeList {
                     path: &self.path,
                     recipes: recipes.collect(),

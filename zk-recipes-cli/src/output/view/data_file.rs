@@ -115,9 +115,10 @@ impl DataRecord<'_> {
         };
         let data = data.map_or(&[][..], |data| data);
         fields["data_length"] = data.len().into();
-        match self.show_data {
-            true => with_bytes(fields, "data", data),
-            false => fields,
+        if self.show_data {
+            with_bytes(fields, "data", data)
+        } else {
+            fields
         }
     }
 }
@@ -152,9 +153,10 @@ fn format_value(value: &Value) -> String {
         }
         Value::String(text) => {
             let is_plain = |ch: char| ch.is_ascii_graphic() && !"\"\\[],".contains(ch);
-            match !text.is_empty() && text.chars().all(is_plain) {
-                true => text.clone(),
-                false => format!("{text:?}"),
+            if !text.is_empty() && text.chars().all(is_plain) {
+                text.clone()
+            } else {
+                format!("{text:?}")
             }
         }
         other => other.to_string(),
@@ -185,9 +187,10 @@ impl View for VerifiedFile<'_> {
     fn text(&self) -> Vec<u8> {
         let report = self.0;
         let kinds: Vec<_> = report.damage.iter().map(kind_name).collect();
-        let state = match kinds.is_empty() {
-            true => "ok".to_owned(),
-            false => kinds.join(", "),
+        let state = if kinds.is_empty() {
+            "ok".to_owned()
+        } else {
+            kinds.join(", ")
         };
         let zxids = report.zxids;
         let zxids = zxids.map(|(first, last)| format!(", zxid {first} to {last}"));
@@ -280,16 +283,16 @@ impl View for Repair<'_> {
             }
             _ => lost,
         };
-        let damage = self.damage.as_deref().unwrap_or(match known > good {
-            true => "found earlier; whatever was readable is in displaced-*",
-            false => "none",
+        let damage = self.damage.as_deref().unwrap_or(if known > good {
+            "found earlier; whatever was readable is in displaced-*"
+        } else {
+            "none"
         });
         let is_intact = !self.found.is_needed() && !self.found.may_have_lost_writes;
-        let mut text = match is_intact {
-            true => format!("nothing needs repair: the history is intact up to zxid {good}\n"),
-            false => {
-                format!("damage: {damage}\nkept: the history up to zxid {good}\nlost: {lost}\n")
-            }
+        let mut text = if is_intact {
+            format!("nothing needs repair: the history is intact up to zxid {good}\n")
+        } else {
+            format!("damage: {damage}\nkept: the history up to zxid {good}\nlost: {lost}\n")
         };
         if !self.found.has_logs {
             text += "logs: none found; if the server has a separate dataLogDir, mount it and \
@@ -301,13 +304,12 @@ impl View for Repair<'_> {
         if is_intact && !self.is_applied {
             return text.into();
         }
-        text += match self.found.is_member {
-            true => {
-                "cost: with an intact quorum, this member only resyncs. Otherwise it votes with this \
+        text += if self.found.is_member {
+            "cost: with an intact quorum, this member only resyncs. Otherwise it votes with this \
                      history: later writes can be lost on all members, zxids skip 1,000 epochs, and \
                      all sessions end. Without server.N lines, it leaves the ensemble for good\n"
-            }
-            false => "cost: zxids skip 1,000 epochs, and all sessions end\n",
+        } else {
+            "cost: zxids skip 1,000 epochs, and all sessions end\n"
         };
         if self.is_applied {
             text += "accepted for the next start, unless the files change first or the server has \

@@ -15,9 +15,10 @@ pub(crate) struct FourLetterWordReply<'a> {
 
 impl View for FourLetterWordReply<'_> {
     fn text(&self) -> Vec<u8> {
-        let header = match self.show_server {
-            true => format!("{}:\n", self.server),
-            false => String::new(),
+        let header = if self.show_server {
+            format!("{}:\n", self.server)
+        } else {
+            String::new()
         };
         [header.as_bytes(), self.reply].concat()
     }

@@ -231,9 +231,12 @@ pub(super) fn format_table(headers: &[&str], mut rows: Vec<Vec<String>>) -> Vec<
     let is_text = |header: &str| TEXT_COLUMNS.contains(&header);
     let lines = rows.iter().map(|row| {
         let cells = row.iter().zip(&widths).zip(headers);
-        let cells = cells.map(|((cell, width), header)| match is_text(header) {
-            true => format!("{cell:<width$}"),
-            false => format!("{cell:>width$}"),
+        let cells = cells.map(|((cell, width), header)| {
+            if is_text(header) {
+                format!("{cell:<width$}")
+            } else {
+                format!("{cell:>width$}")
+            }
         });
         cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
     });

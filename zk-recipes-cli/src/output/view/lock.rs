@@ -225,17 +225,23 @@ impl View for Explanation {
 
 impl View for DeadlockCheck {
     fn text(&self) -> Vec<u8> {
-        let party = |it: &Party| match it.label.is_empty() {
-            true => it.session.to_string(),
-            false => format!("{} ({})", it.session, escape_line(it.label.as_bytes())),
+        let party = |party: &Party| {
+            if party.label.is_empty() {
+                party.session.to_string()
+            } else {
+                format!(
+                    "{} ({})",
+                    party.session,
+                    escape_line(party.label.as_bytes())
+                )
+            }
         };
         let mut text = String::new();
         for cycle in &self.cycles {
-            text += match cycle.is_uncertain {
-                true => {
-                    "uncertain cycle: harmless if these are kazoo Elections or separate threads\n"
-                }
-                false => "possible deadlock: these sessions wait for each other's locks\n",
+            text += if cycle.is_uncertain {
+                "uncertain cycle: harmless if these are kazoo Elections or separate threads\n"
+            } else {
+                "possible deadlock: these sessions wait for each other's locks\n"
             };
             for wait in cycle.waits.iter().take(MAX_WAITS) {
                 let (waiter, holder) = (party(&wait.waiter), party(&wait.holder));
@@ -255,15 +261,15 @@ impl View for DeadlockCheck {
             too_large,
             is_finished,
         } = self.coverage;
-        text += &match self.coverage.is_complete() {
-            true if !self.cycles.is_empty() => format!("no other cycle in all {nodes} nodes\n"),
-            true => format!(
+        text += &if !self.coverage.is_complete() {
+            format!("deadlock check incomplete after {nodes} nodes; the result is unknown\n")
+        } else if self.cycles.is_empty() {
+            format!(
                 "no deadlock between sessions in all {nodes} nodes\n  not checked: a session that \
                  waits for its own mutex, or a process with several sessions (nested `zk lock`)\n"
-            ),
-            false => {
-                format!("deadlock check incomplete after {nodes} nodes; the result is unknown\n")
-            }
+            )
+        } else {
+            format!("no other cycle in all {nodes} nodes\n")
         };
         if let Some(chroot) = &self.chroot {
             text += &format!("  not checked: the locks outside the chroot {chroot}\n");
@@ -286,7 +292,7 @@ impl View for DeadlockCheck {
             let cycles = self
                 .cycles
                 .iter()
-                .filter(|it| it.is_uncertain == is_uncertain);
+                .filter(|cycle| cycle.is_uncertain == is_uncertain);
             let cycles: Vec<_> = cycles.map(cycle_json).collect();
             // An empty list would claim that there are none.
             Some(cycles).filter(|cycles| !cycles.is_empty() || self.coverage.is_complete())
@@ -335,9 +341,10 @@ fn participant_row(participant: &Participant) -> String {
     format!(
         "{state}\t{}\t{}\t{}\t{age}\n",
         participant.path.name().unwrap_or_default(),
-        match participant.data.is_empty() {
-            true => participant_label(participant),
-            false => escape_line(&participant.data),
+        if participant.data.is_empty() {
+            participant_label(participant)
+        } else {
+            escape_line(&participant.data)
         },
         participant.session,
     )

@@ -172,9 +172,10 @@ pub(crate) struct Written<'a> {
 
 impl View for Written<'_> {
     fn text(&self) -> Vec<u8> {
-        match self.show_stat {
-            true => stat_text(&self.stat).into_bytes(),
-            false => Vec::new(),
+        if self.show_stat {
+            stat_text(&self.stat).into_bytes()
+        } else {
+            Vec::new()
         }
     }
 
@@ -211,9 +212,10 @@ pub(crate) struct Edited<'a> {
 impl View for Edited<'_> {
     fn text(&self) -> Vec<u8> {
         let Self { path, stat, .. } = self;
-        let status = match self.is_written {
-            true => format!("written as version {}", stat.version),
-            false => "unchanged".to_owned(),
+        let status = if self.is_written {
+            format!("written as version {}", stat.version)
+        } else {
+            "unchanged".to_owned()
         };
         format!("{path}: {status}\n").into_bytes()
     }

@@ -40,9 +40,10 @@ impl View for Match<'_> {
                 line,
                 ..
             } => {
-                let prefix = match show_number {
-                    true => format!("{path}:{number}:"),
-                    false => format!("{path}:"),
+                let prefix = if *show_number {
+                    format!("{path}:{number}:")
+                } else {
+                    format!("{path}:")
                 };
                 [prefix.as_bytes(), line, b"\n"].concat()
             }

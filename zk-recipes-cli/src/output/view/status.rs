@@ -120,7 +120,10 @@ impl View for Status<'_> {
         let rows = self.members.iter().map(MemberStatus::row).collect();
         let table = format_table(&headers, rows).join("\n");
         let mut summary = self.verdict.description().to_owned();
-        let working = self.members.iter().filter(|it| it.can_commit == Some(true));
+        let working = self
+            .members
+            .iter()
+            .filter(|member| member.can_commit == Some(true));
         if self.verdict == Verdict::Quorum {
             summary += &format!(
                 " ({} of {} servers can commit)",

@@ -38,9 +38,10 @@ impl CopySummary {
             1 => "1 node was written".to_owned(),
             written => format!("{written} nodes were written"),
         };
-        match self.may_have_written_more {
-            true => format!("{written}, possibly more"),
-            false => written,
+        if self.may_have_written_more {
+            format!("{written}, possibly more")
+        } else {
+            written
         }
     }
 }

@@ -131,9 +131,10 @@ async fn write_report(client: Client) -> Result<(), Error> {
 
 async fn use_catalog(client: Client, is_writer: bool) -> Result<(), Error> {
     let lock = InterProcessReadWriteLock::new(&client, "/locks/catalog")?;
-    match is_writer {
-        true => hold(lock.write_lock().acquire().await?, 4).await,
-        false => hold(lock.read_lock().acquire().await?, 12).await,
+    if is_writer {
+        hold(lock.write_lock().acquire().await?, 4).await
+    } else {
+        hold(lock.read_lock().acquire().await?, 12).await
     }
 }
 

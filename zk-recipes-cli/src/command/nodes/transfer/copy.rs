@@ -74,9 +74,10 @@ impl Copy {
         )
         .await;
         checked.map_err(|failure| failure.with_note(writer.summary.progress_note()))?;
-        let (total, max_depth) = match self.recursive {
-            true => (count_nodes(client, from).await, None),
-            false => (Some(1), Some(0)),
+        let (total, max_depth) = if self.recursive {
+            (count_nodes(client, from).await, None)
+        } else {
+            (Some(1), Some(0))
         };
         let progress = Progress::new(total, output.quiet, false);
         let mut walk = Walk::new(client, from).max_depth(max_depth);

@@ -102,13 +102,14 @@ impl<'a> Writer<'a> {
                     self.summary.may_have_written_more |=
                         is_partial || error.outcome() == Outcome::Unknown;
                     let failure = Failure::from(error);
-                    match is_partial {
-                        true => failure.with_note(format!(
+                    if is_partial {
+                        failure.with_note(format!(
                             "{} may be partially written and unreadable to some clients; rerun the \
                              command to finish writing it",
                             join_path(self.root, &record.path)
-                        )),
-                        false => failure,
+                        ))
+                    } else {
+                        failure
                     }
                 }
             };
@@ -125,9 +126,10 @@ impl<'a> Writer<'a> {
         let (client, path) = (self.client, join_path(self.root, &record.path));
         let create = client.create(&path, record.data.clone());
         let create = create.acl(record.acl.clone()).idempotent();
-        let create = match record.path.is_empty() && path != "/" {
-            true => create.with_parents(),
-            false => create,
+        let create = if record.path.is_empty() && path != "/" {
+            create.with_parents()
+        } else {
+            create
         };
         match create.send().await {
             Ok(_) => return Ok(WriteResult::Created),
@@ -197,12 +199,15 @@ impl<'a> Writer<'a> {
             }
         }
         let changed = set_acl(record.acl.clone(), version).await;
-        changed.map_err(|error| match has_same_data {
-            true => error.into(),
-            false => WriteError {
-                error,
-                is_partial: true,
-            },
+        changed.map_err(|error| {
+            if has_same_data {
+                error.into()
+            } else {
+                WriteError {
+                    error,
+                    is_partial: true,
+                }
+            }
         })?;
         Ok(())
     }
@@ -221,9 +226,10 @@ fn readable_by_both(old: &[Acl], new: &[Acl]) -> Vec<Acl> {
         readers.any(|entry| entry.id == *id || entry.id == Id::anyone())
     };
     let interim_acl = old.iter().map(|entry| Acl {
-        perms: match may_read(&entry.id) {
-            true => entry.perms,
-            false => Perms(entry.perms.0 & !Perms::READ.0),
+        perms: if may_read(&entry.id) {
+            entry.perms
+        } else {
+            Perms(entry.perms.0 & !Perms::READ.0)
         },
         id: entry.id.clone(),
     });
