@@ -176,18 +176,20 @@ impl DistributedDoubleBarrier {
             ZPathBuf::new(self.child_path(name))
                 .expect("child names returned by the server are valid")
         };
-        let members = members.into_iter().enumerate();
-        let participants = members.map(|(position, (name, member))| {
-            let waits_for = (!is_open).then(|| path(READY_NODE));
-            Participant::new(
-                &self.client,
-                path(&name),
-                position,
-                waits_for,
-                member.data,
-                &member.stat,
-            )
-        });
+        let participants = members
+            .into_iter()
+            .enumerate()
+            .map(|(position, (name, member))| {
+                let waits_for = (!is_open).then(|| path(READY_NODE));
+                Participant::new(
+                    &self.client,
+                    path(&name),
+                    position,
+                    waits_for,
+                    member.data,
+                    &member.stat,
+                )
+            });
         Ok(participants.collect())
     }
 
@@ -342,7 +344,8 @@ impl DistributedDoubleBarrier {
             if was_created && event.zxid.is_some_and(|zxid| zxid > czxid) {
                 return Ok(true);
             }
-            (ready, may_have_missed) = (self.watch_ready().await?, true);
+            ready = self.watch_ready().await?;
+            may_have_missed = true;
             // No server sends a zxid for a change that it reports after a reconnect. An earlier
             // round may then have ended before the create was retried.
             if was_created
@@ -389,7 +392,8 @@ impl DistributedDoubleBarrier {
                     if event?.kind == EventKind::Created {
                         break;
                     }
-                    (ready, may_have_missed) = (self.watch_ready().await?, true);
+                    ready = self.watch_ready().await?;
+                    may_have_missed = true;
                 }
                 () = sleep_until(takeover), if is_deferring => is_responsible = true,
                 counted = counted => return counted.map(|()| true),
@@ -574,8 +578,10 @@ impl DistributedDoubleBarrier {
             Err(error) if error.is_no_node() => return Err(AttemptError::NodeGone),
             parent => parent?,
         };
-        let (members, names) = (members?, listing.members.iter());
-        let mut fences: Vec<_> = names
+        let members = members?;
+        let mut fences: Vec<_> = listing
+            .members
+            .iter()
             .map(|name| (self.child_path(name), members.get(name)))
             .collect();
         if ready.has_fired() {
@@ -817,7 +823,8 @@ impl DoubleBarrierGuard {
 
     fn leave_with<'a>(&'a self, deadline: &'a WaitTimeout) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(async move {
-            let (client, path) = (&self.barrier.client, self.barrier.path.as_str());
+            let client = &self.barrier.client;
+            let path = self.barrier.path.as_str();
             let leaving = async {
                 let left = self.leave_with_others(deadline).await;
                 let left = left.map_err(|error| Error::from_attempt(path, error))?;
@@ -898,8 +905,8 @@ impl DoubleBarrierGuard {
             // An unreadable node cannot be watched, but its parent can.
             Err(AttemptError::Request(error)) if is_unreadable(&error) => {
                 let is_gone = |names: &[String]| {
-                    let mut names = names.iter();
                     names
+                        .iter()
                         .all(|name| Some(name.as_str()) != member.name())
                         .then_some(())
                 };
@@ -937,9 +944,12 @@ impl DoubleBarrierGuard {
                 members, parent, ..
             } = self.barrier.list().await?;
             let is_last = members.iter().all(|name| name == self.node.name());
-            let (Some(version), true) = (version, is_last) else {
+            let Some(version) = version else {
                 break;
             };
+            if !is_last {
+                break;
+            }
             let mut multi = client.multi();
             let _ = multi.delete(&ready).version(version);
             if members.is_empty() {

@@ -30,8 +30,9 @@ impl RecipeKind {
     ///
     /// A semaphore is never returned, because its contenders are not direct children of its path.
     pub fn from_child_name(name: &str) -> Option<Self> {
-        let mut kinds = Self::WITH_DIRECT_CHILDREN.into_iter();
-        kinds.find(|kind| kind.rules().is_contender(name))
+        Self::WITH_DIRECT_CHILDREN
+            .into_iter()
+            .find(|kind| kind.rules().is_contender(name))
     }
 
     pub(crate) fn rules(self) -> QueueRules {

@@ -45,6 +45,7 @@ use crate::error::LossReason;
 use crate::guard::LockState;
 use crate::guard::hold::Hold;
 use crate::guard::hold_task::LastRead;
+use crate::guard::revocations::VersionedData;
 use crate::session::{AttemptError, ConnectionMonitor, ConnectionState, WaitTimeout};
 use crate::znode::is_unreadable;
 use crate::znode::owned_node::{OwnedNode, is_same_node};
@@ -364,7 +365,8 @@ impl Contender {
         // Pipeline the create and the child listing to save a round trip. Requests are sent in poll
         // order, so the listing normally includes our node.
         let create = || {
-            let (marker, mode) = (queue.rules.marker(), CreateMode::EphemeralSequential);
+            let marker = queue.rules.marker();
+            let mode = CreateMode::EphemeralSequential;
             OwnedNode::create(client, queue.path(), marker, mode, data.clone())
         };
         let (node, prefetched) =
@@ -378,7 +380,7 @@ impl Contender {
             node,
             last_read: LastRead {
                 watch: None,
-                data: Some((0, data)),
+                data: Some(VersionedData { version: 0, data }),
             },
             czxids,
             // If listing failed, the error resurfaces when the list is requested again.
@@ -418,7 +420,8 @@ impl Contender {
     ///
     /// Cancel safe.
     pub(crate) async fn refresh_position(&mut self) -> Result<(), AttemptError> {
-        let (connection, session) = (self.connection.clone(), self.session());
+        let connection = self.connection.clone();
+        let session = self.session();
         self.known_predecessor = None;
         let predecessor = connection.run_in_session(session, self.find_predecessor());
         self.known_predecessor = predecessor.await??;
@@ -432,7 +435,8 @@ impl Contender {
     /// Cancel safe. The node stays in the queue until the contender is dropped, and the wait can be
     /// resumed.
     pub(crate) async fn wait_turn(&mut self, timeout: &WaitTimeout) -> Result<bool, AttemptError> {
-        let (connection, session) = (self.connection.clone(), self.session());
+        let connection = self.connection.clone();
+        let session = self.session();
         let wait = async {
             let mut is_first = false;
             // A timed wait must list the queue again, or it could time out on stale information.
@@ -490,7 +494,8 @@ impl Contender {
                     queue.listing().await?
                 }
             };
-            (self.is_new, self.lease_nodes) = (!fresh, listing.lease_nodes);
+            self.is_new = !fresh;
+            self.lease_nodes = listing.lease_nodes;
             let mut children = listing.children;
             let names = children.iter().map(String::as_str);
             if let Some(other) = queue.rules.find_conflict(names, self.node.name()) {
@@ -513,7 +518,9 @@ impl Contender {
                 };
                 children.retain(|name| !gone.contains(name));
             };
-            if let (Some(foreign), false) = (assessment.foreign, self.warned_foreign_child) {
+            if let Some(foreign) = assessment.foreign
+                && !self.warned_foreign_child
+            {
                 self.warned_foreign_child = true;
                 tracing::warn!(
                     path = %queue.path,
@@ -546,7 +553,9 @@ impl Contender {
     ) -> Result<Option<ZPathBuf>, AttemptError> {
         loop {
             if std::mem::take(&mut is_first) {
-                (self.position, self.is_new, self.lease_nodes) = (0, false, None);
+                self.position = 0;
+                self.is_new = false;
+                self.lease_nodes = None;
             } else if let Some(predecessor) = self.find_predecessor().await? {
                 return Ok(Some(predecessor));
             }

@@ -295,7 +295,7 @@ impl QueueRules {
     fn parse(&self, name: &str) -> Option<(&Role, Sequence)> {
         std::iter::once(&self.own)
             .chain(&self.others)
-            .find_map(|role| Some((role, split_name(name, &role.marker)?.1)))
+            .find_map(|role| split_name(name, &role.marker).map(|(_, number)| (role, number)))
     }
 
     /// Returns the contenders among `children` in queue order.
@@ -307,8 +307,9 @@ impl QueueRules {
         children: impl IntoIterator<Item = &'c str>,
         czxids: &Czxids,
     ) -> Result<Vec<QueueEntry<'c>>, MissingCzxids<'c>> {
-        let children = children.into_iter();
-        let contenders = children.filter_map(|name| Some((self.parse(name)?, name)));
+        let contenders = children
+            .into_iter()
+            .filter_map(|name| Some((self.parse(name)?, name)));
         let mut contenders = rank_all(contenders.collect(), czxids)?;
         contenders.sort_unstable();
         // A shared contender waits only for exclusive ones. Searching just those keeps a queue of
@@ -346,15 +347,15 @@ impl QueueRules {
         let children = children.into_iter();
         let mut contenders = Vec::with_capacity(children.size_hint().0);
         for name in children {
-            let Some(parsed) = self.parse(name) else {
+            let Some((role, number)) = self.parse(name) else {
                 foreign = Some(name);
                 continue;
             };
             is_present |= name == own_name;
             // If our node was created before the sequence counter overflowed, all nodes created
             // after the overflow are behind it and can be ignored.
-            if parsed.1.is_ordered() || !own.is_some_and(Sequence::is_ordered) {
-                contenders.push((parsed, name));
+            if number.is_ordered() || !own.is_some_and(Sequence::is_ordered) {
+                contenders.push(((role, number), name));
             }
         }
         let contenders = if is_present {
@@ -386,15 +387,20 @@ impl QueueRules {
 
 /// Returns the sequence number of `name` if it is a contender of any known lock or election recipe.
 pub(crate) fn known_contender(name: &str) -> Option<Sequence> {
-    let mut markers = CONTENDER_NAMES.iter();
-    markers.find_map(|marker| Some(split_name(name, marker)?.1))
+    CONTENDER_NAMES
+        .iter()
+        .find_map(|marker| split_name(name, marker).map(|(_, number)| number))
 }
 
 /// Returns the contender with the lowest sequence number, for display.
 #[cfg(any(feature = "jobs", feature = "partitions"))]
 pub(crate) fn first_contender(names: &[String]) -> Option<&String> {
     let numbered = |name| Some((known_contender(String::as_str(name))?.number(), name));
-    names.iter().filter_map(numbered).min().map(|it| it.1)
+    names
+        .iter()
+        .filter_map(numbered)
+        .min()
+        .map(|(_, name)| name)
 }
 
 fn rank_all<'c>(
@@ -419,8 +425,8 @@ fn rank_all<'c>(
         let overflow_offset = number.number().wrapping_sub(i32::MAX).cast_unsigned();
         Rank::ByCzxid(czxids.get(name).unwrap_or_default(), overflow_offset)
     };
-    let contenders = contenders.into_iter();
     Ok(contenders
+        .into_iter()
         .map(|((role, number), name)| Ranked {
             rank: rank(number, name),
             name,
@@ -451,6 +457,9 @@ pub(crate) struct Assessment<'c> {
     pub(crate) foreign: Option<&'c str>,
 }
 
+/// The number of digits to which the server pads a sequence number.
+pub(crate) const SEQUENCE_DIGITS: usize = 10;
+
 /// The number that the server appended to a sequential node's name.
 ///
 /// The server formats the parent's signed 32-bit counter as `%010d`.
@@ -479,9 +488,9 @@ impl Sequence {
         let digits = suffix.strip_prefix('-').unwrap_or(suffix);
         let negative = digits.len() != suffix.len();
         let has_valid_width = if negative {
-            matches!(digits.len(), 9 | 10)
+            (SEQUENCE_DIGITS - 1..=SEQUENCE_DIGITS).contains(&digits.len())
         } else {
-            digits.len() == 10
+            digits.len() == SEQUENCE_DIGITS
         };
         if !has_valid_width {
             return None;
@@ -494,7 +503,7 @@ impl Sequence {
             number = number * 10 + i64::from(byte - b'0');
         }
         // `%010d` never pads a negative number to ten digits, so the server did not generate this.
-        if negative && digits.len() == 10 && digits.starts_with('0') {
+        if negative && digits.len() == SEQUENCE_DIGITS && digits.starts_with('0') {
             return None;
         }
         let number = if negative { -number } else { number };
@@ -517,7 +526,8 @@ impl Sequence {
 pub(crate) fn split_name<'a>(name: &'a str, marker: &str) -> Option<(&'a str, Sequence)> {
     // Try both possible suffix widths instead of searching for the marker, which could match inside
     // the number.
-    [10, 11].into_iter().find_map(|width| {
+    let widths = [SEQUENCE_DIGITS, SEQUENCE_DIGITS + 1];
+    widths.into_iter().find_map(|width| {
         let (head, suffix) = name.split_at_checked(name.len().checked_sub(width)?)?;
         let prefix = head.strip_suffix(marker)?;
         Some((prefix, Sequence::parse(suffix)?))

@@ -156,15 +156,19 @@ struct Age(Duration);
 
 impl fmt::Display for Age {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        const MINUTE: u64 = 60;
+        const HOUR: u64 = 60 * MINUTE;
+        const DAY: u64 = 24 * HOUR;
+
         let seconds = self.0.as_secs();
-        let (large, small) = match seconds {
+        let ((large, large_unit), small) = match seconds {
             0 => return write!(f, "{} ms", self.0.as_millis()),
-            1..60 => return write!(f, "{seconds} s"),
-            60..3_600 => ((seconds / 60, "min"), (seconds % 60, "s")),
-            3_600..86_400 => ((seconds / 3_600, "h"), (seconds / 60 % 60, "min")),
-            _ => ((seconds / 86_400, "d"), (seconds / 3_600 % 24, "h")),
+            1..MINUTE => return write!(f, "{seconds} s"),
+            MINUTE..HOUR => ((seconds / MINUTE, "min"), (seconds % MINUTE, "s")),
+            HOUR..DAY => ((seconds / HOUR, "h"), (seconds % HOUR / MINUTE, "min")),
+            _ => ((seconds / DAY, "d"), (seconds % DAY / HOUR, "h")),
         };
-        write!(f, "{} {}", large.0, large.1)?;
+        write!(f, "{large} {large_unit}")?;
         match small {
             (0, _) => Ok(()),
             (number, unit) => write!(f, " {number} {unit}"),

@@ -153,7 +153,8 @@ impl WaitQueue {
             });
         };
         let mut reads = self.client.multi_read();
-        let (children, leases) = (reads.get_children(self.path()), reads.get_data(leases_path));
+        let children = reads.get_children(self.path());
+        let leases = reads.get_data(leases_path);
         let results = reads.commit().await?;
         let leases = results.get(leases).ok();
         Ok(Listing {
@@ -276,12 +277,16 @@ impl WaitQueue {
         children: &[String],
     ) -> Result<BTreeMap<String, ContenderNode>, zk_client::Error> {
         let mut nodes = BTreeMap::new();
-        let contenders = children.iter().filter(|name| self.rules.is_contender(name));
-        let contenders: Vec<_> = contenders.collect();
+        let contenders: Vec<_> = children
+            .iter()
+            .filter(|name| self.rules.is_contender(name))
+            .collect();
         for batch in contenders.chunks(MAX_CONCURRENT_READS) {
             let reads = batch.iter().map(|name| self.read_contender(name));
             for (name, node) in batch.iter().zip(join_all(reads).await) {
-                nodes.extend(node?.map(|node| ((*name).clone(), node)));
+                if let Some(node) = node? {
+                    nodes.insert((*name).clone(), node);
+                }
             }
         }
         Ok(nodes)
@@ -346,7 +351,9 @@ impl WaitQueue {
             for (name, found) in names.iter().zip(join_all(reads).await) {
                 match found? {
                     Some(stat) => czxids.insert(*name, stat.czxid),
-                    None => drop(gone.insert((*name).to_owned())),
+                    None => {
+                        gone.insert((*name).to_owned());
+                    }
                 }
             }
         }

@@ -143,7 +143,8 @@ impl Hold {
     ///
     /// Cancel safe.
     pub(crate) async fn verify(&self) -> Result<LockState, Error> {
-        let (shared, session) = (&self.shared, self.watcher.session);
+        let shared = &self.shared;
+        let session = self.watcher.session;
         let state = self.watcher.state();
         if state.is_final() {
             return Ok(state);

@@ -135,9 +135,10 @@ impl HoldLog {
         };
         let session_id = self.session;
         let server = self.client.last_server().map(tracing::field::display);
-        match is_first {
-            true => tracing::warn!(%path, id, %token, %session_id, server, %reason, "{message}"),
-            false => tracing::info!(%path, id, %token, %session_id, server, %reason, "{message}"),
+        if is_first {
+            tracing::warn!(%path, id, %token, %session_id, server, %reason, "{message}");
+        } else {
+            tracing::info!(%path, id, %token, %session_id, server, %reason, "{message}");
         }
     }
 
@@ -169,9 +170,10 @@ impl HoldLog {
                 tasks => write!(reason, "{tasks} tasks spawned at {site} keep it; "),
             };
         }
-        reason += match reason.is_empty() {
-            true => "a clone of its guard or a nested guard keeps it; drop that to release it",
-            false => "unless that is intended, await or abort each GuardTask before returning",
+        reason += if reason.is_empty() {
+            "a clone of its guard or a nested guard keeps it; drop that to release it"
+        } else {
+            "unless that is intended, await or abort each GuardTask before returning"
         };
         tracing::warn!(%path, %token, %reason, "{name} is still held after with_lock has ended");
     }

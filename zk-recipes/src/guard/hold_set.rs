@@ -1,5 +1,6 @@
 //! The combined state and safety deadline of the nodes of one guard.
 
+use std::ops::ControlFlow;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
@@ -23,11 +24,21 @@ use crate::session::{ConnectionMonitor, ConnectionState};
 pub(crate) struct HoldSet(Arc<[HoldWatcher]>);
 
 /// The result of checking whether a wait is over.
-///
-/// * `Err(value)`: the condition is met, so return `value`.
-/// * `Ok(Some(delay))`: check again after `delay`.
-/// * `Ok(None)`: check again when the state changes.
-type CheckResult<T> = Result<Option<Duration>, T>;
+enum Check<T> {
+    /// The condition is met, so return this value.
+    Met(T),
+    /// Check again after this delay.
+    RetryAfter(Duration),
+    /// Check again when the state changes.
+    RetryOnChange,
+}
+
+impl<T> Check<T> {
+    /// Checks again at the deadline, if there is one.
+    fn retry(remaining: Option<Duration>) -> Self {
+        remaining.map_or(Self::RetryOnChange, Self::RetryAfter)
+    }
+}
 
 impl HoldSet {
     /// Creates a set from `holds`, which must not be empty.
@@ -63,7 +74,11 @@ impl HoldSet {
 
     /// Waits until the stop condition `when` is met. Each poll checks the clock.
     pub(crate) async fn stopped(self, when: StopWhen) -> StopReason {
-        self.wait_until(|| self.time_until_stop(when)).await
+        self.wait_until(|| match self.time_until_stop(when) {
+            Ok(remaining) => Check::retry(remaining),
+            Err(reason) => Check::Met(reason),
+        })
+        .await
     }
 
     /// Returns how long work may continue before any lock in the set meets the stop condition
@@ -71,7 +86,7 @@ impl HoldSet {
     ///
     /// Returns `Ok(None)` if there is no deadline, or the reason to stop if the condition is
     /// already met.
-    pub(crate) fn time_until_stop(&self, when: StopWhen) -> CheckResult<StopReason> {
+    pub(crate) fn time_until_stop(&self, when: StopWhen) -> Result<Option<Duration>, StopReason> {
         let mut earliest = None;
         for hold in &*self.0 {
             // Read the deadlines before the state. If the state shows that our session is still
@@ -90,7 +105,7 @@ impl HoldSet {
     /// Cancel safe.
     pub(crate) async fn wait_for_state<T>(&self, predicate: impl Fn(LockState) -> Option<T>) -> T {
         coop::consume_budget().await;
-        self.wait_until(|| predicate(self.state()).map_or(Ok(None), Err))
+        self.wait_until(|| predicate(self.state()).map_or(Check::RetryOnChange, Check::Met))
             .await
     }
 
@@ -102,11 +117,12 @@ impl HoldSet {
     pub(crate) async fn next_state(&self, last: Option<LockState>) -> LockState {
         coop::consume_budget().await;
         self.wait_until(|| match self.state() {
-            state if Some(state) != last => Err(state),
-            LockState::Held => self
-                .time_until_stop(StopWhen::Suspended)
-                .or(Ok(Some(Duration::ZERO))),
-            _ => Ok(None),
+            state if Some(state) != last => Check::Met(state),
+            LockState::Held => match self.time_until_stop(StopWhen::Suspended) {
+                Ok(remaining) => Check::retry(remaining),
+                Err(_) => Check::RetryAfter(Duration::ZERO),
+            },
+            _ => Check::RetryOnChange,
         })
         .await
     }
@@ -115,23 +131,28 @@ impl HoldSet {
     ///
     /// `check` is called on every poll and on every state change. If it returns a delay, it is also
     /// called after that delay.
-    async fn wait_until<T>(&self, check: impl Fn() -> CheckResult<T>) -> T {
+    async fn wait_until<T>(&self, check: impl Fn() -> Check<T>) -> T {
         let mut listeners: Vec<_> = self.0.iter().map(ChangeListener::new).collect();
         let mut timer = pin!(None);
         loop {
             let mut changed = pin!(any_changed(&mut listeners));
             let woken = std::future::poll_fn(|cx| {
+                let delay = match check() {
+                    Check::Met(found) => return Poll::Ready(ControlFlow::Break(found)),
+                    Check::RetryAfter(delay) => Some(delay),
+                    Check::RetryOnChange => None,
+                };
                 // Every poll postpones the timer, so it rarely wakes a task that has other timers.
-                match (check()?, timer.as_mut().as_pin_mut()) {
+                match (delay, timer.as_mut().as_pin_mut()) {
                     (Some(delay), Some(timer)) => Sleep::reset(timer, Instant::now() + delay),
                     (delay, _) => timer.set(delay.map(sleep)),
                 }
                 match timer.as_mut().as_pin_mut().map(|timer| timer.poll(cx)) {
-                    Some(Poll::Ready(())) => Poll::Ready(Ok(())),
-                    _ => changed.as_mut().poll(cx).map(Ok),
+                    Some(Poll::Ready(())) => Poll::Ready(ControlFlow::Continue(())),
+                    _ => changed.as_mut().poll(cx).map(ControlFlow::Continue),
                 }
             });
-            if let Err(found) = woken.await {
+            if let ControlFlow::Break(found) = woken.await {
                 return found;
             }
         }
@@ -174,6 +195,9 @@ async fn any_changed(listeners: &mut [ChangeListener]) {
     if let [listener] = listeners {
         return listener.changed().await;
     }
-    let changes = Vec::from_iter(listeners.iter_mut().map(|it| Box::pin(it.changed())));
+    let changes: Vec<_> = listeners
+        .iter_mut()
+        .map(|listener| Box::pin(listener.changed()))
+        .collect();
     select_all(changes).await;
 }

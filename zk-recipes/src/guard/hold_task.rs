@@ -9,7 +9,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::OptionFuture;
 use tokio::sync::watch;
 use zk_client::__private::{BoxFuture, ClientExt as _};
@@ -18,6 +17,7 @@ use zk_proto::{ErrorCode, Stat, ZPathBuf};
 
 use super::hold_log::HoldLog;
 use super::local_turn::LocalTurn;
+use super::revocations::VersionedData;
 use super::state::{HoldEvent, LockState};
 use crate::session::{ConnectionMonitor, ConnectionState};
 use crate::sync::Mutex;
@@ -36,7 +36,7 @@ pub(super) struct Shared {
     pub(super) log: Arc<HoldLog>,
     pub(super) state: watch::Sender<LockState>,
     /// The node's version and data as of the last read.
-    pub(super) data: watch::Sender<(i32, Bytes)>,
+    pub(super) data: watch::Sender<VersionedData>,
     /// Set for a lock or lease, until the state is final.
     pub(super) activity: Mutex<Option<Activity>>,
     /// Set for the lock of a key, until the state is final.
@@ -143,7 +143,8 @@ impl HoldTask {
         let mut deadline_jumps = self.shared.client.deadline_jumps();
         while !self.is_finished(pending_read.is_some()) {
             let deadline = self.check_deadline().map(tokio::time::sleep);
-            let (own_watch, read) = (self.watch.as_mut(), pending_read.as_mut());
+            let own_watch = self.watch.as_mut();
+            let read = pending_read.as_mut();
             tokio::select! {
                 biased;
                 state = self.connection.changed() => {
@@ -186,7 +187,8 @@ impl HoldTask {
     ///
     /// Not every holder runs its work through the guard. Some only check the state.
     fn check_deadline(&self) -> Option<Duration> {
-        let (safe_for, shared) = (self.shared.client.safe_for(), &self.shared);
+        let safe_for = self.shared.client.safe_for();
+        let shared = &self.shared;
         let connection = HoldEvent::Connection(self.connection.state());
         let state = shared
             .state
@@ -243,10 +245,13 @@ impl HoldTask {
                     self.watch = watch;
                 }
                 let version = node.stat.version;
-                self.shared.data.send_if_modified(|data| {
-                    let changed = data.0 != version;
+                self.shared.data.send_if_modified(|known| {
+                    let changed = known.version != version;
                     if changed {
-                        *data = (version, node.data);
+                        *known = VersionedData {
+                            version,
+                            data: node.data,
+                        };
                     }
                     changed
                 });
@@ -284,14 +289,17 @@ pub(crate) struct LastRead {
     /// A watch that fires when the node next changes.
     pub(crate) watch: Option<OneshotWatch>,
     /// The node's version and data, if they are known.
-    pub(crate) data: Option<(i32, Bytes)>,
+    pub(crate) data: Option<VersionedData>,
 }
 
 impl LastRead {
     pub(crate) fn new(node: NodeData, watch: OneshotWatch) -> Self {
         Self {
             watch: Some(watch),
-            data: Some((node.stat.version, node.data)),
+            data: Some(VersionedData {
+                version: node.stat.version,
+                data: node.data,
+            }),
         }
     }
 }

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use tokio::sync::watch;
 use zk_client::Client;
 use zk_proto::{SessionId, ZPathBuf, Zxid};
 
 use super::hold_log::HoldLog;
+use super::revocations::VersionedData;
 use super::state::{HoldEvent, LockState};
 use crate::session::ConnectionMonitor;
 
@@ -21,7 +21,7 @@ pub(crate) struct HoldWatcher {
     /// of the original write lock.
     pub(crate) token: Zxid,
     pub(crate) state: watch::Receiver<LockState>,
-    pub(crate) data: watch::Receiver<(i32, Bytes)>,
+    pub(crate) data: watch::Receiver<VersionedData>,
     pub(crate) connection: ConnectionMonitor,
     pub(crate) log: Arc<HoldLog>,
 }

@@ -26,8 +26,20 @@ pub(crate) struct Location {
 
 type Registry = Mutex<HashMap<Key, Acquisitions>>;
 
-/// A lock's path, a nesting depth, and a task. A future in `block_on` has a thread instead.
-type Key = (Arc<ZPathBuf>, usize, Result<task::Id, ThreadId>);
+/// A lock's path, a nesting depth, and a caller.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Key {
+    path: Arc<ZPathBuf>,
+    depth: usize,
+    caller: Caller,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Caller {
+    Task(task::Id),
+    /// A future in `block_on` has a thread instead of a task.
+    Thread(ThreadId),
+}
 
 #[derive(Debug, Default)]
 struct Acquisitions {
@@ -64,8 +76,15 @@ impl Location {
         depth: usize,
         state: Option<watch::Receiver<LockState>>,
     ) -> Registration {
-        let caller = task::try_id().ok_or_else(|| thread::current().id());
-        let key = (Arc::clone(&self.path), depth, caller);
+        let caller = match task::try_id() {
+            Some(id) => Caller::Task(id),
+            None => Caller::Thread(thread::current().id()),
+        };
+        let key = Key {
+            path: Arc::clone(&self.path),
+            depth,
+            caller,
+        };
         let mut registry = self.registry.lock();
         let entries = &mut registry.entry(key.clone()).or_default().entries;
         let serial = entries.last_key_value().map_or(0, |(last, _)| last + 1);

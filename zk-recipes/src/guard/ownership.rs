@@ -105,8 +105,11 @@ struct GuardInner {
 impl Guard {
     /// Creates a guard for the recipe at `path`. `shares` must not be empty.
     pub(crate) fn from_shares(path: impl AsRef<str>, shares: Vec<Arc<Share>>) -> Self {
-        let holds = Vec::from_iter(shares.iter().map(|share| share.watcher()));
-        let checks = Vec::from_iter(holds.iter().map(|hold| (hold.path.clone(), ANY_VERSION)));
+        let holds: Vec<_> = shares.iter().map(|share| share.watcher()).collect();
+        let checks: Vec<_> = holds
+            .iter()
+            .map(|hold| (hold.path.clone(), ANY_VERSION))
+            .collect();
         let watcher = GuardWatcher::new(path.as_ref(), holds, checks);
         Self {
             inner: Arc::new(GuardInner { shares, watcher }),
@@ -325,7 +328,8 @@ impl Guard {
 
     /// Like [`span`](Self::span), but without a parent, because tasks can spawn each other forever.
     pub(super) fn task_span(&self) -> Span {
-        let (path, token) = (self.recipe_path(), self.fencing_token());
+        let path = self.recipe_path();
+        let token = self.fencing_token();
         info_span!(parent: None, "zk_guard", %path, %token)
     }
 
@@ -370,7 +374,8 @@ impl Guard {
         if let Some(leader) = leader.and_then(Weak::upgrade) {
             leader.resign(self.fencing_token());
         }
-        let (client, path) = (self.client().clone(), self.recipe_path().to_owned());
+        let client = self.client().clone();
+        let path = self.recipe_path().to_owned();
         Operation::shutdown(&client, path, self.release_nodes())
     }
 
@@ -390,19 +395,22 @@ impl Guard {
         let shares = Arc::into_inner(self.inner).map_or_else(Vec::new, |inner| inner.shares);
         let holds = shares.into_iter().rev().filter_map(Share::into_hold);
         // The deletes are pipelined, so that any number of them fits in the default timeout.
-        let deletes = Vec::from_iter(holds.map(|hold| async move {
-            if let LockState::Lost(loss) = hold.watcher().state() {
-                ignore_resignation(Error::lost(path, loss))?;
-            }
-            hold.release().await.map_err(|error| match error {
-                AttemptError::Closed => Error::lost(path, LossReason::ClientClosed),
-                error => Error::from_attempt(path, error),
+        let deletes: Vec<_> = holds
+            .map(|hold| async move {
+                if let LockState::Lost(loss) = hold.watcher().state() {
+                    ignore_resignation(Error::lost(path, loss))?;
+                }
+                hold.release().await.map_err(|error| match error {
+                    AttemptError::Closed => Error::lost(path, LossReason::ClientClosed),
+                    error => Error::from_attempt(path, error),
+                })
             })
-        }));
-        let kept = match deletes.len() < watcher.hold_set.holds().len() {
+            .collect();
+        let kept = if deletes.len() < watcher.hold_set.holds().len() {
             // No delete will confirm the nodes that other guards keep.
-            true => watcher.check_safe().or_else(ignore_resignation),
-            false => Ok(()),
+            watcher.check_safe().or_else(ignore_resignation)
+        } else {
+            Ok(())
         };
         let results = coop::unconstrained(join_all(deletes)).await;
         let released = kept.and_then(|()| results.into_iter().collect());
@@ -417,7 +425,8 @@ impl Guard {
 /// #![deny(unused_must_use)]
 /// # use zk_recipes::{locks::*, *};
 /// # async fn f(mutex: InterProcessMutex, semaphore: InterProcessSemaphoreV2) -> Result<(), Error> {
-/// # let (timeout, multi) = (std::time::Duration::ZERO, InterProcessMultiLock::builder().build()?);
+/// # let timeout = std::time::Duration::ZERO;
+/// # let multi = InterProcessMultiLock::builder().build()?;
 /// let _guard = mutex.acquire_timeout(timeout).await?;
 /// let _guard = mutex.try_acquire().await?;
 /// let _guard = semaphore.acquire_many_timeout(2, timeout).await?;

@@ -80,7 +80,11 @@ pub(crate) fn enclosing(filter: impl Fn(&Share) -> bool) -> Vec<(Arc<Share>, Nes
 /// Counts the distinct nodes of [`enclosing`].
 pub(crate) fn count_enclosing(filter: impl Fn(&Share) -> bool) -> usize {
     let shares = enclosing(filter);
-    BTreeSet::from_iter(shares.iter().map(|(share, _)| Arc::as_ptr(&share.grant))).len()
+    shares
+        .iter()
+        .map(|(share, _)| Arc::as_ptr(&share.grant))
+        .collect::<BTreeSet<_>>()
+        .len()
 }
 
 /// Returns whether the caller runs directly under the same acquisition as `guard`.

@@ -99,7 +99,7 @@ impl Guard {
     /// Cancel safe if `work` is. Dropping the future drops `work`.
     pub async fn run<F: IntoFuture>(&self, work: F) -> Result<F::Output, Error> {
         let mut runner = Runner::new(self);
-        Supervised(&mut runner, pin!(work.into_future())).await
+        Supervised::new(&mut runner, pin!(work.into_future())).await
     }
 
     /// Runs `work` like [`run`](Self::run), but lets you choose when it is canceled.
@@ -139,7 +139,7 @@ impl Guard {
         work: F,
     ) -> Result<F::Output, Error> {
         let mut runner = Runner::with(self.watcher(), Some(self.clone()), when);
-        Supervised(&mut runner, pin!(work.into_future())).await
+        Supervised::new(&mut runner, pin!(work.into_future())).await
     }
 }
 
@@ -173,9 +173,9 @@ impl Runner {
 
     /// Without a `guard`, the caller must keep the node alive.
     pub(crate) fn with(watcher: GuardWatcher, guard: Option<Guard>, when: StopWhen) -> Self {
-        let holds = watcher.hold_set.holds().iter();
+        let holds = watcher.hold_set.holds();
         Self {
-            work_guards: holds.map(|hold| hold.client.work_guard()).collect(),
+            work_guards: holds.iter().map(|hold| hold.client.work_guard()).collect(),
             stopped: Box::pin(watcher.hold_set.clone().stopped(when)),
             watcher,
             when,
@@ -204,7 +204,10 @@ impl Runner {
         self.outcome = Outcome::Unknown;
         {
             let _span = self.span.as_ref().map(Span::enter);
-            let _entered = (self.guard.as_ref()).map(|it| reentrancy::enter(it, self.nesting));
+            let _entered = self
+                .guard
+                .as_ref()
+                .map(|guard| reentrancy::enter(guard, self.nesting));
             ready!(work(cx));
         }
         Poll::Ready(holds.time_until_stop(self.when).map(drop))

@@ -111,15 +111,19 @@ impl Guard {
 
     #[track_caller]
     fn spawn_blocking_erased(&self, work: Box<dyn FnOnce(&Self) -> AnyValue + Send>) -> Task {
-        let task = (work, self.for_task());
+        let task = BlockingTask {
+            work,
+            guard: self.for_task(),
+        };
         let span = self.task_span();
         let work = move || {
-            // Captures the whole tuple, which drops the work first if the task never starts.
+            // Captures the whole struct, which drops the work first if the task never starts.
             let task = task;
-            let _entered = reentrancy::enter(&task.1, Nesting::Spawned);
-            span.in_scope(|| task.0(&task.1))
+            let _entered = reentrancy::enter(&task.guard, Nesting::Spawned);
+            span.in_scope(|| (task.work)(&task.guard))
         };
-        (self.watcher()).spawn_blocking(self.recipe_path(), Box::new(work))
+        self.watcher()
+            .spawn_blocking(self.recipe_path(), Box::new(work))
     }
 
     /// Returns the guard that a new task keeps. It excludes what the caller excludes, even if the
@@ -142,11 +146,21 @@ impl Guard {
     }
 }
 
+/// Blocking work and the guard that it runs under.
+struct BlockingTask {
+    work: Box<dyn FnOnce(&Guard) -> AnyValue + Send>,
+    guard: Guard,
+}
+
 impl GuardWatcher {
     /// Implements [`Guard::spawn_blocking`]. `work` must keep the node alive.
     pub(crate) fn spawn_blocking(self, path: &str, work: BlockingWork) -> Task {
-        let holds = self.hold_set.holds().iter();
-        let close_guards: Option<Vec<_>> = holds.map(|hold| hold.client.defer_close()).collect();
+        let close_guards: Option<Vec<_>> = self
+            .hold_set
+            .holds()
+            .iter()
+            .map(|hold| hold.client.defer_close())
+            .collect();
         let handle = tokio::task::spawn_blocking(move || {
             let Some(_close_guards) = close_guards else {
                 return Err(Error::lost(self.recipe_path(), LossReason::ClientClosed));

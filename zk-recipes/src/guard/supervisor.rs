@@ -21,11 +21,20 @@ pub(crate) trait Supervisor {
 }
 
 /// Work and its supervisor. It is `Send` if both are.
-pub(crate) struct Supervised<'a, S: Supervisor, F>(pub(crate) &'a mut S, pub(crate) Pin<&'a mut F>);
+pub(crate) struct Supervised<'a, S: Supervisor, F> {
+    supervisor: &'a mut S,
+    work: Pin<&'a mut F>,
+}
+
+impl<'a, S: Supervisor, F> Supervised<'a, S, F> {
+    pub(crate) fn new(supervisor: &'a mut S, work: Pin<&'a mut F>) -> Self {
+        Self { supervisor, work }
+    }
+}
 
 impl<S: Supervisor, F> Drop for Supervised<'_, S, F> {
     fn drop(&mut self) {
-        self.0.on_stopping();
+        self.supervisor.on_stopping();
     }
 }
 
@@ -33,7 +42,7 @@ impl<S: Supervisor, F: Future> Future for Supervised<'_, S, F> {
     type Output = Result<F::Output, Error>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self(supervisor, work) = self.get_mut();
+        let Self { supervisor, work } = self.get_mut();
         poll_supervised(*supervisor, cx, work.as_mut())
     }
 }

@@ -144,7 +144,8 @@ impl Candidate {
             match self.acquire_once(acquisition, timeout).await {
                 Ok(Some(guard)) => {
                     self.on_joined();
-                    let (weak, watcher) = (guard.downgrade(), guard.watcher());
+                    let weak = guard.downgrade();
+                    let watcher = guard.watcher();
                     if self.apply(CandidateState::Leading(guard)).is_some() {
                         // The candidate was closed in the meantime, so the term never starts.
                         return Err(AttemptError::Closed);
@@ -174,7 +175,8 @@ impl Candidate {
         error: zk_client::Error,
         backoff: &mut Backoff,
     ) {
-        let (client, mut refusal) = (&self.queue.client, Some(error));
+        let client = &self.queue.client;
+        let mut refusal = Some(error);
         while let Some(error) = refusal.take() {
             let error = Error::from_client(self.queue.path(), error);
             client.report_background_error(self.wording.join_failed, error.clone());

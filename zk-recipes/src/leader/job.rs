@@ -307,8 +307,9 @@ async fn signal_job(
     grace_period: Duration,
     signaled: Arc<OnceLock<TermEnd>>,
 ) -> Error {
-    let (client, watcher, cancellation) =
-        (&candidate.queue.client, &term.watcher, &term.cancellation);
+    let client = &candidate.queue.client;
+    let watcher = &term.watcher;
+    let cancellation = &term.cancellation;
     let warning = grace_period.min(client.session_timeout() / WARNING_DIVISOR);
     let reason = tokio::select! {
         biased;

@@ -286,7 +286,8 @@ impl LeaderLatch {
 
     fn leadership_within(&self, timeout: Duration) -> BoxFuture<'_, Result<Guard, Error>> {
         Box::pin(async move {
-            let (queue, timeout) = (&self.candidate.queue, WaitTimeout::new(timeout));
+            let queue = &self.candidate.queue;
+            let timeout = WaitTimeout::new(timeout);
             let elected = self.wait_for_leadership(&timeout);
             timeout
                 .wait(&queue.client, queue.path.as_str(), elected)

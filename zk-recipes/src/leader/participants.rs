@@ -24,7 +24,8 @@ async fn read_leader(queue: &WaitQueue) -> Result<Option<Participant>, zk_client
         if paths.is_empty() {
             return Ok(None);
         }
-        let (mut unread, mut batch_size) = (paths.as_slice(), 1);
+        let mut unread = paths.as_slice();
+        let mut batch_size = 1;
         while !unread.is_empty() {
             let (batch, rest) = unread.split_at(unread.len().min(batch_size));
             let names: Vec<_> = batch.iter().map(name).collect();
@@ -42,8 +43,9 @@ async fn read_leader(queue: &WaitQueue) -> Result<Option<Participant>, zk_client
                     return Ok(Some(leader));
                 }
             }
+            unread = rest;
             // Doubling catches up with a queue that advances faster than one node per round trip.
-            (unread, batch_size) = (rest, batch_size * 2);
+            batch_size *= 2;
         }
     }
 }

@@ -198,10 +198,8 @@ impl LeaderSelectorBuilder {
     /// * [`InvalidArgument`](ErrorKind::InvalidArgument) if the minimum requeue delay is zero or
     ///   exceeds the maximum.
     pub fn build(self) -> Result<LeaderSelector, Error> {
-        let (min, max) = (
-            self.options.min_requeue_delay,
-            self.options.max_requeue_delay,
-        );
+        let min = self.options.min_requeue_delay;
+        let max = self.options.max_requeue_delay;
         if min.is_zero() || min > max {
             let reason = "the minimum requeue delay must be positive and not exceed the maximum";
             return Err(Error::new(self.path, ErrorKind::InvalidArgument(reason)));
@@ -325,7 +323,8 @@ impl LeaderSelector {
     fn spawn_job(&self, job: Job<LeaderTerm>) -> LeaderSelectorHandle {
         let shutdown = self.control.options.shutdown.child_token();
         let mut run = self.new_run(WaitTimeout::default());
-        (run.shutdown, run.is_spawned) = (shutdown.clone(), true);
+        run.shutdown = shutdown.clone();
+        run.is_spawned = true;
         let watcher = run.has_started.subscribe();
         // Start now if possible, so that the selector does not report `Closed`.
         run.participation = Participation::try_start(self, &run.has_started);
@@ -543,6 +542,25 @@ struct Run {
     unreleased: Unreleased,
 }
 
+/// How a term's job ended.
+#[derive(Clone, Copy)]
+enum JobEnd<'a> {
+    ReturnedOk,
+    ReturnedErr,
+    /// The job did not return.
+    Stopped(&'a Error),
+}
+
+impl<'a> JobEnd<'a> {
+    fn of<T, E>(result: &'a Result<Result<T, E>, Error>) -> Self {
+        match result {
+            Ok(Ok(_)) => Self::ReturnedOk,
+            Ok(Err(_)) => Self::ReturnedErr,
+            Err(error) => Self::Stopped(error),
+        }
+    }
+}
+
 /// What remains to be done after a term's job has been dropped.
 struct EndedTerm {
     /// `None` if work that the job has spawned still holds the node.
@@ -567,12 +585,13 @@ impl Run {
         loop {
             let mut runner = self.start_term().await?;
             let result = {
-                let (job, term) = (job.clone(), runner.job_term());
+                let job = job.clone();
+                let term = runner.job_term();
                 let mut job = Box::pin(async { job(term).await });
                 let _cancel_on_drop = runner.cancel_on_drop();
-                Supervised(&mut runner, job.as_mut()).await
+                Supervised::new(&mut runner, job.as_mut()).await
             };
-            let term = self.end_term(runner, result.as_ref().map(Result::is_ok));
+            let term = self.end_term(runner, JobEnd::of(&result));
             if !term.should_requeue {
                 self.finish(term).await;
                 return result.map_err(|error| self.stop_error(error));
@@ -599,11 +618,15 @@ impl Run {
         })
     }
 
-    /// Leaves the `Leading` state after the job has been dropped. `succeeded` is an error if the
-    /// job did not return.
-    fn end_term(&mut self, runner: JobRunner, succeeded: Result<bool, &Error>) -> EndedTerm {
-        let job_failed = succeeded.map_or_else(is_job_failure, |succeeded| !succeeded);
-        let (term, panic) = runner.finish(job_failed, succeeded.is_ok());
+    /// Leaves the `Leading` state after the job has been dropped.
+    fn end_term(&mut self, runner: JobRunner, end: JobEnd<'_>) -> EndedTerm {
+        let job_failed = match end {
+            JobEnd::ReturnedOk => false,
+            JobEnd::ReturnedErr => true,
+            JobEnd::Stopped(error) => is_job_failure(error),
+        };
+        let has_returned = !matches!(end, JobEnd::Stopped(_));
+        let (term, panic) = runner.finish(job_failed, has_returned);
         let LeaderSelector { candidate, control } = &self.selector;
         let guard = candidate.apply(CandidateState::Enqueuing);
         let requeue_requested = *control.requeue.borrow() == Some(term.watcher.fencing_token());
@@ -668,9 +691,10 @@ impl Run {
 
     /// Attributes a dropped job to the shutdown, if there is one.
     fn stop_error(&self, error: Error) -> Error {
-        match self.shutdown.is_cancelled() && !is_job_failure(&error) {
-            true => self.closed_error().with_outcome(error.outcome()),
-            false => error,
+        if self.shutdown.is_cancelled() && !is_job_failure(&error) {
+            self.closed_error().with_outcome(error.outcome())
+        } else {
+            error
         }
     }
 
@@ -734,10 +758,11 @@ impl Run {
     async fn clean_up(&self, delete: impl Future<Output = Result<(), Error>>) -> Result<(), Error> {
         let timed_out = async {
             self.shutdown.cancelled().await;
-            match self.is_spawned {
+            if self.is_spawned {
                 // The handle bounds the caller's wait instead.
-                true => std::future::pending().await,
-                false => sleep(SHUTDOWN_TIMEOUT).await,
+                std::future::pending().await
+            } else {
+                sleep(SHUTDOWN_TIMEOUT).await
             }
         };
         tokio::select! {

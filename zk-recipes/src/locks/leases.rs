@@ -535,7 +535,7 @@ impl Semaphore {
     }
 
     pub(super) fn try_acquire(&self) -> Operation<'_, Guard> {
-        let (leases, count) = (&self.leases, &self.count);
+        let leases = &self.leases;
         Operation::read(&leases.user_client, self.path.as_str(), async {
             let unavailable = || Error::timed_out(self.path(), Duration::ZERO);
             self.flush_deletes().await;
@@ -543,7 +543,7 @@ impl Semaphore {
             // full.
             let taken = leases.fetch_count().await;
             let taken = taken.map_err(|error| Error::from_client(leases.path(), error))?;
-            if i64::from(taken) >= count.get().await? {
+            if i64::from(taken) >= self.count.get().await? {
                 return Err(unavailable());
             }
             self.validate_count(1)?;

@@ -142,7 +142,9 @@ impl QueueLock {
             WaitMode::Timeout(timeout) => Box::pin(async move {
                 let timeout = WaitTimeout::new(timeout);
                 let attempt = self.attempt(&timeout, || contender::acquire(queue, &timeout));
-                (timeout.wait(&queue.client, queue.path.as_str(), attempt)).await
+                timeout
+                    .wait(&queue.client, queue.path.as_str(), attempt)
+                    .await
             }),
             WaitMode::NoWait => Box::pin(async move {
                 let timeout = WaitTimeout::new(Duration::ZERO);
@@ -203,7 +205,8 @@ impl QueueLock {
 
     /// Returns which side of this lock `share` holds, or `None` if it holds a different lock.
     fn held_kind(&self, share: &Share) -> Option<LockKind> {
-        let (own, held) = (&self.lock, share.grant.lock.as_ref()?);
+        let own = &self.lock;
+        let held = share.grant.lock.as_ref()?;
         let is_same_lock = match (own.kind, held.kind) {
             // Mutexes with different lock names do not exclude the same contenders.
             (LockKind::Mutex, LockKind::Mutex) => own.names == held.names,
@@ -257,10 +260,12 @@ impl QueueLock {
         reentry: Reentry,
         timeout: &WaitTimeout,
     ) -> Result<Option<Guard>, Error> {
-        let (share, mut level) = (reentry.share, reentry.level);
+        let share = reentry.share;
+        let mut level = reentry.level;
         if reentry.siblings == Siblings::Excluded {
             let outer = Guard::from_shares(self.path(), vec![Arc::clone(&share)]);
-            let (depth, is_untimed) = (level.depth + 1, timeout.is_unlimited());
+            let depth = level.depth + 1;
+            let is_untimed = timeout.is_unlimited();
             level = tokio::select! {
                 biased;
                 inner = level.enter() => inner,
@@ -276,8 +281,8 @@ impl QueueLock {
         {
             return Ok(Some(self.first_guard(reader, level)));
         }
-        let (grant, view) = (Arc::clone(&share.grant), Arc::clone(&self.lock));
-        let share = Share::acquired(grant, level, Some(view));
+        let view = Arc::clone(&self.lock);
+        let share = Share::acquired(Arc::clone(&share.grant), level, Some(view));
         Ok(Some(Guard::from_shares(self.path(), vec![share])))
     }
 

@@ -190,7 +190,7 @@ impl MultiLockBuilder {
     /// Returns [`InvalidArgument`](ErrorKind::InvalidArgument) if no locks were added, if two locks
     /// have the same path, or if the locks were created from clients with different root paths.
     pub fn build(self) -> Result<InterProcessMultiLock, Error> {
-        let mut order = Vec::from_iter(0..self.members.len());
+        let mut order: Vec<_> = (0..self.members.len()).collect();
         if self.is_sorted {
             order.sort_by_key(|index| self.members[*index].path().as_str());
         }
@@ -301,7 +301,8 @@ impl InterProcessMultiLock {
     /// Acquires the member locks in order, and starts over if an already acquired lock is lost.
     fn acquire_all(&self, mode: WaitMode) -> BoxFuture<'_, Result<Guard, Error>> {
         Box::pin(async move {
-            let (paths, start) = (self.paths(), Instant::now());
+            let paths = self.paths();
+            let start = Instant::now();
             let remaining = || match mode {
                 WaitMode::Timeout(total) => {
                     WaitMode::Timeout(total.saturating_sub(start.elapsed()))
@@ -316,7 +317,8 @@ impl InterProcessMultiLock {
             }
             loop {
                 // The guard of the members so far, and their indexes in ascending order.
-                let (mut held, mut indexes) = (None::<Guard>, Vec::new());
+                let mut held: Option<Guard> = None;
+                let mut indexes = Vec::new();
                 for &index in &*self.order {
                     let acquire = self.members[index].acquire(remaining());
                     let next = match &held {

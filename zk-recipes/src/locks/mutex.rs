@@ -236,6 +236,9 @@ impl InterProcessMutex {
     /// Returns whether a new contender would queue behind `guard`.
     #[cfg(feature = "blocking")]
     pub(crate) fn waits_for(&self, guard: &crate::guard::Guard) -> bool {
-        guard.shares().iter().any(|it| self.lock.waits_for(it))
+        guard
+            .shares()
+            .iter()
+            .any(|share| self.lock.waits_for(share))
     }
 }

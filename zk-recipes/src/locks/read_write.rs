@@ -225,7 +225,8 @@ impl InterProcessReadWriteLock {
                 ErrorKind::Lock(LockError::WriteLockNotHeld),
             ));
         }
-        let (lock, share) = (&self.read.lock, &writer.shares()[0]);
+        let lock = &self.read.lock;
+        let share = &writer.shares()[0];
         let Some(reader) = lock.downgrade(share).await? else {
             return Ok(writer);
         };

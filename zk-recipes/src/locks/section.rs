@@ -95,7 +95,8 @@ impl Supervisor for Section<'_> {
     fn poll(&mut self, cx: &mut Context<'_>, work: PollWork<'_>) -> Poll<Result<(), Error>> {
         if let Self::Acquiring(acquire) = self {
             let guard = ready!(acquire.as_mut().poll(cx))?;
-            let (runner, check) = (Runner::new(&guard), LeakCheck::new(&guard));
+            let runner = Runner::new(&guard);
+            let check = LeakCheck::new(&guard);
             *self = Self::Running(guard, runner, check);
         }
         // Moved out during the poll, so that a panic in the work releases the lock.

@@ -194,8 +194,8 @@ impl InterProcessSemaphoreMutex {
     ///
     /// Returns [`BadPath`](crate::error::ErrorKind::BadPath) if the path is malformed.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
-        let (path, options) = (path.into_path(), QueueOptions::default());
-        let lock = Semaphore::new(client, &path, LeaseCount::from(1), options)?;
+        let path = path.into_path();
+        let lock = Semaphore::new(client, &path, LeaseCount::from(1), QueueOptions::default())?;
         Ok(Self { lock })
     }
 }

@@ -152,7 +152,8 @@ impl Delivery<AnyValue> {
 
     /// Adds an item that was removed and never delivered to the end of its queue.
     pub(super) async fn put_back(self) {
-        let (claim, written) = (self.receipt.claim, WriteFlag::default());
+        let claim = self.receipt.claim;
+        let written = WriteFlag::default();
         let store = &claim.claimer.store;
         let target = (
             store.path.clone(),
@@ -162,7 +163,9 @@ impl Delivery<AnyValue> {
             .finish(self.receipt.index, Some(target), &written)
             .await
         {
-            (store.client).report_background_error(MOVE_FAILED_MESSAGE, error);
+            store
+                .client
+                .report_background_error(MOVE_FAILED_MESSAGE, error);
         }
     }
 }
@@ -247,7 +250,7 @@ impl<T> Delivery<T> {
     pub async fn run<F: IntoFuture>(&self, work: F) -> Result<F::Output, Error> {
         let mut runner = self.receipt.runner();
         let work = pin!(work.into_future().instrument(runner.span.clone()));
-        Supervised(&mut runner, work).await
+        Supervised::new(&mut runner, work).await
     }
 
     /// Moves the delivery to a new task, which keeps the claim and runs `work` as
@@ -492,7 +495,10 @@ impl Receipt {
         ClaimRunner {
             runner: self.claim.watcher().map(runner),
             has_started: false,
-            span: (self.activity.as_deref()).map_or_else(Span::none, Activity::span),
+            span: self
+                .activity
+                .as_deref()
+                .map_or_else(Span::none, Activity::span),
             claim: Arc::clone(&self.claim),
         }
     }
@@ -545,7 +551,8 @@ impl Receipt {
         }
         // The item is no longer in the queue, so the put must finish even if the caller is
         // canceled.
-        let (client, moved) = (store.client.clone(), work(WriteFlag::default()));
+        let client = store.client.clone();
+        let moved = work(WriteFlag::default());
         let task = tokio::spawn(async move {
             BackgroundResult::new(&client, MOVE_FAILED_MESSAGE, moved.await)
         });
@@ -581,7 +588,8 @@ impl ClaimRunner {
 
     fn spawn_blocking(self, work: BlockingWork) -> Task {
         let Self { span, claim, .. } = self;
-        let (store, watcher) = (Arc::clone(&claim.claimer.store), claim.watcher());
+        let store = Arc::clone(&claim.claimer.store);
+        let watcher = claim.watcher();
         let work = move || {
             let _claim = claim;
             span.in_scope(work)
@@ -599,9 +607,9 @@ impl ClaimRunner {
 impl Supervisor for ClaimRunner {
     fn poll(&mut self, cx: &mut Context<'_>, work: PollWork<'_>) -> Poll<Result<(), Error>> {
         match &mut self.runner {
-            Some(runner) => {
-                (runner.poll(cx, work)).map_err(|error| error.with_hint(REDELIVERY_HINT))
-            }
+            Some(runner) => runner
+                .poll(cx, work)
+                .map_err(|error| error.with_hint(REDELIVERY_HINT)),
             None => {
                 // Work that is always ready must not starve the runtime.
                 if !self.has_started {
