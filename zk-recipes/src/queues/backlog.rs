@@ -35,6 +35,20 @@ const MAX_BATCH_BYTES: usize = 16 << 10;
 /// The number of unclaimed items at which listing the claims costs less than their events.
 const LONG_BACKLOG: usize = 64;
 const MAX_SPREAD: usize = 1024;
+/// The factor by which a lost race grows the spread.
+const SPREAD_GROWTH: usize = 2;
+/// A won race shrinks the spread by one part in this many.
+const SPREAD_DECAY_DIVISOR: usize = 4;
+/// The most by which the read-ahead grows with each node that is read.
+const READ_AHEAD_STEP: usize = 2;
+/// The time between retries of refused items, as a multiple of the time that an attempt took.
+const RETRY_SPACING_FACTOR: u32 = 4;
+/// The multiple of [`Demand::pickup_delay`] for which unused items outlast [`IDLE_TIMEOUT`].
+const PICKUP_DELAY_FACTOR: u32 = 2;
+/// The least latency that a pause assumes. A write takes longer than the read whose latency may
+/// have been measured.
+const MIN_WRITE_LATENCY: Duration = Duration::from_millis(2);
+const MAX_HERD_PAUSE: Duration = Duration::from_secs(1);
 /// The range of an idle consumer's pause before it reacts to a new item, in round trips.
 pub(super) const IDLE_PAUSE_ROUND_TRIPS: usize = 32;
 /// How often to list the claims while one of them may be hidden from the watch.
@@ -45,9 +59,8 @@ const WALL_CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Returns a random pause of up to `round_trips` times `latency`, which keeps consumers from racing
 /// for the same item. `random` is between 0 and 1.
 pub(super) fn herd_pause(round_trips: usize, latency: Duration, random: f64) -> Duration {
-    // A write takes longer than the read whose latency may have been measured.
-    let range = latency.max(Duration::from_millis(2)) * round_trips.min(MAX_SPREAD) as u32;
-    range.min(Duration::from_secs(1)).mul_f64(random)
+    let range = latency.max(MIN_WRITE_LATENCY) * round_trips.min(MAX_SPREAD) as u32;
+    range.min(MAX_HERD_PAUSE).mul_f64(random)
 }
 
 /// The current time on both clocks.
@@ -126,6 +139,15 @@ struct Notes {
     was_refused: bool,
 }
 
+/// Why an item is not a candidate for the next attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Withheld {
+    /// This consumer holds the item.
+    Held,
+    /// The item is deferred until this time.
+    Until(Duration),
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     kind: Kind,
@@ -136,8 +158,7 @@ pub(super) struct Backlog {
     needs_listing: bool,
     /// The items that are not withheld.
     items: BTreeSet<ItemKey>,
-    /// The items that are deferred until some time or, if there is none, held by this consumer.
-    withheld: BTreeMap<ItemKey, Option<Duration>>,
+    withheld: BTreeMap<ItemKey, Withheld>,
     timers: BTreeSet<(Duration, ItemKey)>,
     notes: BTreeMap<ItemKey, Notes>,
     /// The latest time to which a refused item was deferred.
@@ -211,12 +232,14 @@ impl Backlog {
         // Every consumer gets several events for each claim, so only those that are short of work
         // watch the claims.
         let is_contended = !self.is_at_most_once && (!self.has_won || !self.claims.is_empty());
-        let should_watch = match self.is_watching_claims {
-            true => available < LONG_BACKLOG,
-            false => available == 0 && is_contended,
+        let should_watch = if self.is_watching_claims {
+            available < LONG_BACKLOG
+        } else {
+            available == 0 && is_contended
         };
         if should_watch != self.is_watching_claims {
-            (self.is_watching_claims, self.are_claims_stale) = (should_watch, true);
+            self.is_watching_claims = should_watch;
+            self.are_claims_stale = true;
             self.claims
                 .values_mut()
                 .for_each(|is_seen| *is_seen = false);
@@ -231,7 +254,9 @@ impl Backlog {
 
         // An at-most-once consumer keeps its items, because they would lose their position.
         let release_at = (demand.buffered > 0 && !self.is_at_most_once).then_some(
-            demand.polled_at.max(self.buffered_at) + IDLE_TIMEOUT + 2 * demand.pickup_delay,
+            demand.polled_at.max(self.buffered_at)
+                + IDLE_TIMEOUT
+                + PICKUP_DELAY_FACTOR * demand.pickup_delay,
         );
         if release_at.is_some_and(|at| at <= now.monotonic) {
             self.buffered_at = now.monotonic;
@@ -265,11 +290,12 @@ impl Backlog {
     fn plan_attempt(&mut self, now: Now, demand: Demand, is_contended: bool) -> Option<Step> {
         let is_requested = demand.is_requested && demand.buffered == 0;
         let is_active = now.monotonic + demand.pickup_delay < demand.polled_at + IDLE_TIMEOUT;
-        let count = match is_active && demand.buffered <= self.prefetch / 2 {
-            true => (self.prefetch - demand.buffered).min(MAX_BATCH_ITEMS),
-            false => 0,
+        let count = if is_active && demand.buffered <= self.prefetch / 2 {
+            (self.prefetch - demand.buffered).min(MAX_BATCH_ITEMS)
+        } else {
+            0
         };
-        let count = count.max(usize::from(is_requested));
+        let count = if is_requested { count.max(1) } else { count };
         if count == 0 {
             return None;
         }
@@ -296,9 +322,11 @@ impl Backlog {
             let notes = self.notes.get(&node.key);
             node.history.failures > 0 || notes.is_some_and(|notes| notes.is_abandoned)
         };
-        let nodes = batch(count).into_iter();
-        let nodes = nodes.map_while(|key| self.nodes.get(&key).filter(|node| !has_failed(node)));
-        let mut nodes: Vec<_> = nodes.cloned().collect();
+        let mut nodes: Vec<_> = batch(count)
+            .into_iter()
+            .map_while(|key| self.nodes.get(&key).filter(|node| !has_failed(node)))
+            .cloned()
+            .collect();
         if nodes.is_empty() && is_requested {
             nodes.push(self.nodes[&target].clone());
         }
@@ -364,18 +392,24 @@ impl Backlog {
         self.latency = now.monotonic - self.step_started_at;
         match attempt {
             Attempt::Won(keys) => {
-                self.spread -= self.spread.div_ceil(4).min(self.spread - 1);
-                (self.has_won, self.buffered_at) = (true, now.monotonic);
+                self.spread -= self
+                    .spread
+                    .div_ceil(SPREAD_DECAY_DIVISOR)
+                    .min(self.spread - 1);
+                self.has_won = true;
+                self.buffered_at = now.monotonic;
                 self.last_claimed = keys.first().cloned();
                 for key in keys {
-                    match self.is_at_most_once {
-                        true => self.remove(&key),
-                        false => self.withhold(key, None),
+                    if self.is_at_most_once {
+                        self.remove(&key);
+                    } else {
+                        self.withhold(key, Withheld::Held);
                     }
                 }
             }
             Attempt::Held(key) => {
-                (self.has_won, self.spread) = (false, MAX_SPREAD.min(self.spread * 2));
+                self.has_won = false;
+                self.spread = MAX_SPREAD.min(self.spread * SPREAD_GROWTH);
                 self.claims.insert(key, false);
             }
             Attempt::Changed(key) => {
@@ -391,17 +425,22 @@ impl Backlog {
     }
 
     pub(super) fn on_read(&mut self, node: ItemNode, now: Now) {
-        let elapsed = self.notes.get(&node.key).and_then(|it| it.elapsed_backoff);
+        let elapsed = self
+            .notes
+            .get(&node.key)
+            .and_then(|notes| notes.elapsed_backoff);
         let backoff = node.history.remaining_backoff(now.wall_ms);
         let backoff = backoff.filter(|backoff| Some(backoff.failures) != elapsed);
         let limit = backoff.map_or(MAX_READ_AHEAD, |_| MAX_BATCH_ITEMS);
         let size = node.data.len() + node.key.name.len();
         self.read_ahead = (MAX_BATCH_BYTES / size)
             .clamp(1, limit)
-            .min(self.read_ahead + 2);
+            .min(self.read_ahead + READ_AHEAD_STEP);
         match backoff {
             Some(backoff) => self.back_off(node.key, backoff, now),
-            None => drop(self.nodes.insert(node.key.clone(), node)),
+            None => {
+                self.nodes.insert(node.key.clone(), node);
+            }
         }
     }
 
@@ -409,15 +448,16 @@ impl Backlog {
     pub(super) fn on_refused(&mut self, key: ItemKey, delay: Duration, now: Now) -> bool {
         // Space out the retries, so that many of them cannot starve the items behind them.
         let cost = (now.monotonic - self.step_started_at).min(IDLE_TIMEOUT);
-        self.last_retry_at = (self.last_retry_at + 4 * cost).max(now.monotonic + delay);
-        self.withhold(key.clone(), Some(self.last_retry_at));
+        self.last_retry_at =
+            (self.last_retry_at + RETRY_SPACING_FACTOR * cost).max(now.monotonic + delay);
+        self.withhold(key.clone(), Withheld::Until(self.last_retry_at));
         !std::mem::replace(&mut self.notes.entry(key).or_default().was_refused, true)
     }
 
     /// Records that this consumer's claim on an item has ended.
     pub(super) fn on_released(&mut self, key: ItemKey, backoff: Option<Backoff>, now: Now) {
         match backoff {
-            _ if self.withheld.get(&key) != Some(&None) => {}
+            _ if !self.holds(&key) => {}
             Some(backoff) => self.back_off(key, backoff, now),
             None => self.restore(key),
         }
@@ -425,13 +465,18 @@ impl Backlog {
 
     fn back_off(&mut self, key: ItemKey, backoff: Backoff, now: Now) {
         self.notes.entry(key.clone()).or_default().elapsed_backoff = Some(backoff.failures);
-        self.withhold(key, Some(now.monotonic.saturating_add(backoff.delay)));
+        self.withhold(
+            key,
+            Withheld::Until(now.monotonic.saturating_add(backoff.delay)),
+        );
     }
 
-    fn withhold(&mut self, key: ItemKey, until: Option<Duration>) {
+    fn withhold(&mut self, key: ItemKey, reason: Withheld) {
         self.forget_position(&key);
-        self.timers.extend(until.map(|until| (until, key.clone())));
-        self.withheld.insert(key, until);
+        if let Withheld::Until(until) = reason {
+            self.timers.insert((until, key.clone()));
+        }
+        self.withheld.insert(key, reason);
     }
 
     fn restore(&mut self, key: ItemKey) {
@@ -442,7 +487,7 @@ impl Backlog {
     fn forget_position(&mut self, key: &ItemKey) {
         self.items.remove(key);
         self.nodes.remove(key);
-        if let Some(Some(until)) = self.withheld.remove(key) {
+        if let Some(Withheld::Until(until)) = self.withheld.remove(key) {
             self.timers.remove(&(until, key.clone()));
         }
     }
@@ -460,10 +505,11 @@ impl Backlog {
 
     /// Records that events may have been missed. The driver must stop watching the claims.
     pub(super) fn on_gap(&mut self) {
-        (self.needs_listing, self.is_watching_claims) = (true, false);
+        self.needs_listing = true;
+        self.is_watching_claims = false;
         self.nodes.clear();
         // The session may have ended, so the listing must tell which items are still claimed.
-        self.withheld.retain(|_, until| until.is_some());
+        self.withheld.retain(|_, reason| *reason != Withheld::Held);
     }
 
     /// Replaces the items with a complete listing.
@@ -471,7 +517,9 @@ impl Backlog {
         self.timers.retain(|(_, key)| keys.contains(key));
         self.notes.retain(|key, _| keys.contains(key));
         self.withheld.retain(|key, _| keys.remove(key));
-        (self.items, self.needs_listing, self.is_idle) = (keys, false, false);
+        self.items = keys;
+        self.needs_listing = false;
+        self.is_idle = false;
         self.latency = now.monotonic - self.step_started_at;
     }
 
@@ -497,7 +545,7 @@ impl Backlog {
     }
 
     fn holds(&self, key: &ItemKey) -> bool {
-        self.withheld.get(key) == Some(&None)
+        self.withheld.get(key) == Some(&Withheld::Held)
     }
 }
 

@@ -47,7 +47,10 @@ pub(super) struct Admission<'c> {
 }
 
 /// Room that is set aside for a put. Drop it when the put has completed.
-pub(super) struct Reservation<'c>(&'c Capacity, usize);
+pub(super) struct Reservation<'c> {
+    capacity: &'c Capacity,
+    items: usize,
+}
 
 impl Capacity {
     pub(super) fn is_full(&self) -> bool {
@@ -63,8 +66,10 @@ impl Capacity {
         fail_if_full: bool,
     ) -> Result<Admission<'_>, Error> {
         let Some(limit) = store.options.max_items else {
-            let (room, turn) = (usize::MAX, None);
-            return Ok(Admission { room, turn });
+            return Ok(Admission {
+                room: usize::MAX,
+                turn: None,
+            });
         };
         let full = || Err(no_room(store.path.as_str(), Duration::ZERO));
         let turn = if let Ok(turn) = self.turn.try_lock() {
@@ -77,11 +82,12 @@ impl Capacity {
             tokio::select! {
                 biased;
                 turn = self.turn.lock() => turn,
-                _ = is_blocked.wait_for(|it| *it), if fail_if_full => return full(),
+                _ = is_blocked.wait_for(|is_blocked| *is_blocked), if fail_if_full => return full(),
             }
         };
         let mut reserved = self.reserved.subscribe();
-        let (mut changes, mut blocked) = (None, None);
+        let mut changes = None;
+        let mut blocked = None;
         loop {
             // Read this first, so that a put that commits in between is counted twice rather than
             // not at all.
@@ -134,12 +140,14 @@ impl<'c> Admission<'c> {
     pub(super) fn reserve(self, items: usize) -> Option<Reservation<'c>> {
         let (capacity, _turn) = self.turn?;
         capacity.reserved.send_modify(|reserved| *reserved += items);
-        Some(Reservation(capacity, items))
+        Some(Reservation { capacity, items })
     }
 }
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        self.0.reserved.send_modify(|reserved| *reserved -= self.1);
+        self.capacity
+            .reserved
+            .send_modify(|reserved| *reserved -= self.items);
     }
 }

@@ -87,24 +87,35 @@ impl Claimer {
         may_recover: bool,
         session: SessionId,
     ) -> Result<Vec<Claimed>, ClaimError> {
-        let (store, mut connection) = (&self.store, self.connection.clone());
+        let store = &self.store;
+        let mut connection = self.connection.clone();
         let client = store.client.with_session(session);
         let nodes = |item: &ItemNode| ClaimNodes::new(store.lock_path.as_path(), &item.key.name);
         let nodes: Vec<_> = items.iter().map(nodes).collect();
-        let (mut stale, mut counted) = (None::<StaleOwner>, None::<Bytes>);
+        let mut stale: Option<StaleOwner> = None;
+        let mut counted: Option<Bytes> = None;
         connection.mark_seen();
         let zxid = loop {
             let write = |multi: &mut Multi<'_>| {
                 for (item, nodes) in items.iter().zip(&nodes) {
-                    let (path, version) = (store.item_path(&item.key), item.stat.version);
+                    let path = store.item_path(&item.key);
+                    let version = item.stat.version;
                     nodes.add_create_ops(multi, &client.default_data(), stale.as_ref());
                     match &counted {
-                        Some(data) => _ = multi.set_data(path, data).version(version),
-                        None => _ = multi.check(path).version(version),
+                        Some(data) => {
+                            multi.set_data(path, data).version(version);
+                        }
+                        None => {
+                            multi.check(path).version(version);
+                        }
                     }
                 }
             };
-            let proof = CommitProof::Version(&nodes[0].token, 0, false);
+            let proof = CommitProof::Version {
+                path: &nodes[0].token,
+                version: 0,
+                is_created: false,
+            };
             let failed = match commit(&client, write, proof).await {
                 Ok(zxid) => break zxid,
                 // If the claims were created, the server deletes them along with the session.
@@ -123,8 +134,10 @@ impl Claimer {
             };
             // Each item's operations start with its claim and end with its own node.
             let ops_per_item = failed.codes().len() / items.len();
-            let (item, op) = (&items[op / ops_per_item], op % ops_per_item);
-            let (key, is_item_op) = (item.key.clone(), op == ops_per_item - 1);
+            let item = &items[op / ops_per_item];
+            let op = op % ops_per_item;
+            let key = item.key.clone();
+            let is_item_op = op == ops_per_item - 1;
             let is_conflict = [
                 ErrorCode::NODE_EXISTS,
                 ErrorCode::NO_NODE,
@@ -145,14 +158,17 @@ impl Claimer {
                 _ if is_conflict && !may_recover => {
                     return Err(ClaimError::Lost(Attempt::Abandoned(key)));
                 }
-                _ if is_conflict && stale.as_ref().is_none_or(|it| it.czxid.is_some()) => {
+                _ if is_conflict && stale.as_ref().is_none_or(|owner| owner.czxid.is_some()) => {
                     stale = nodes[0].stale_owner(&client).await?;
                     // Item names can be reused, so ignore an owner that is older than the item.
-                    let is_newer = |it: &StaleOwner| it.czxid.is_none_or(|it| it > item.stat.czxid);
+                    let is_newer = |owner: &StaleOwner| {
+                        owner.czxid.is_none_or(|czxid| czxid > item.stat.czxid)
+                    };
                     let stored = envelope::decode(item.data.clone()).ok();
                     let stored = stored.filter(|_| stale.as_ref().is_some_and(is_newer));
-                    counted =
-                        stored.map(|it| envelope::encode(&it.items, it.history.after_crash()));
+                    counted = stored.map(|stored| {
+                        envelope::encode(&stored.items, stored.history.after_crash())
+                    });
                 }
                 _ if stale.is_some() && op > 1 => return Err(ClaimError::Blocked),
                 _ => return Err(zk_client::Error::from(failed).into()),
@@ -160,7 +176,8 @@ impl Claimer {
         };
         if let Some(data) = counted {
             let item = &mut items[0];
-            (item.data, item.history) = (data, item.history.after_crash());
+            item.data = data;
+            item.history = item.history.after_crash();
             item.stat.version = item.stat.version.wrapping_add(1);
         }
         let token = match zxid {
@@ -175,12 +192,15 @@ impl Claimer {
             ephemeral_owner: session,
             ..Stat::default()
         };
-        let claims = items.into_iter().zip(nodes).map(|(item, nodes)| {
-            let node = OwnedNode::unmanaged(&store.client, nodes.claim.clone(), stat);
-            let monitor = self.monitor(item.key.clone(), node, connection.clone());
-            Claim::new(self, item, Some((nodes, monitor)))
-        });
-        let claims: Vec<_> = claims.collect();
+        let claims: Vec<_> = items
+            .into_iter()
+            .zip(nodes)
+            .map(|(item, nodes)| {
+                let node = OwnedNode::unmanaged(&store.client, nodes.claim.clone(), stat);
+                let monitor = self.monitor(item.key.clone(), node, connection.clone());
+                Claim::new(self, item, Some((nodes, monitor)))
+            })
+            .collect();
         if !client.wait_until_safe(session).await {
             return Err(connection.state().into());
         }
@@ -199,10 +219,12 @@ impl Claimer {
 
     /// Monitors a claim's node, and notifies the consumer if another client deletes it.
     fn monitor(&self, key: ItemKey, node: OwnedNode, connection: ConnectionMonitor) -> Monitor {
-        let (client, released_tx) = (&self.store.client, self.released_tx.clone());
+        let client = &self.store.client;
+        let released_tx = self.released_tx.clone();
         let (hold, task) = Hold::new(client, node, LastRead::default(), connection);
         let start = Arc::new(Notify::new());
-        let (state, started) = (hold.watcher().state.clone(), Arc::clone(&start));
+        let state = hold.watcher().state.clone();
+        let started = Arc::clone(&start);
         let task = tokio::spawn(async move {
             let _ = tokio::time::timeout(WATCH_DELAY, started.notified()).await;
             if !state.borrow().is_final() {
@@ -340,7 +362,8 @@ impl Claim {
             Err(reason) => (vec![item.data], Some(reason)),
         };
         let lease = nodes.map(|(nodes, monitor)| {
-            let (session, token) = (monitor.hold.watcher().session, monitor.hold.token());
+            let session = monitor.hold.watcher().session;
+            let token = monitor.hold.token();
             let lease = Lease {
                 client: store.client.with_session(session),
                 session,
@@ -410,7 +433,10 @@ impl Claim {
 
     /// Returns `true` if another consumer may have claimed the node by now.
     pub(super) fn is_lost(&self) -> bool {
-        let state = self.lease.as_ref().map(|(_, it)| it.hold.watcher().state());
+        let state = self
+            .lease
+            .as_ref()
+            .map(|(_, monitor)| monitor.hold.watcher().state());
         matches!(state, Some(LockState::Lost(_)))
     }
 
@@ -445,14 +471,17 @@ impl Claim {
             node.has_unwritten_acks = true;
             return Ok(());
         }
-        let (client, item_path, version) = (&lease.client, &lease.item_path, node.version);
+        let client = &lease.client;
+        let item_path = &lease.item_path;
+        let version = node.version;
         let to_error = |error| lease.to_error(error);
         let is_current = lease.is_current(&node).await;
         if !is_current.map_err(|error| to_error(error).with_outcome(Outcome::NotDone))? {
             return Err(Error::lost(item_path, LossReason::NodeDeleted).with_hint(REDELIVERY_HINT));
         }
         // The failures that reached the limit are charged to the item that is being dead-lettered.
-        let history = Some(self.history).filter(|it| !store.options.redelivery.is_exhausted(*it));
+        let history =
+            Some(self.history).filter(|history| !store.options.redelivery.is_exhausted(*history));
         node.is_in_doubt = true;
         let write = |multi: &mut Multi<'_>| {
             if let Some((path, data)) = &move_to {
@@ -474,9 +503,14 @@ impl Claim {
         };
         // If the reply is lost, a missing claim does not prove that the multi committed. Another
         // client may have deleted only the claim, in which case the item is redelivered.
-        let proof = match is_last {
-            true => CommitProof::Deletes(item_path, node.czxid),
-            false => CommitProof::Version(&lease.nodes.token, node.token_version + 1, true),
+        let proof = if is_last {
+            CommitProof::Deletes(item_path, node.czxid)
+        } else {
+            CommitProof::Version {
+                path: &lease.nodes.token,
+                version: node.token_version + 1,
+                is_created: true,
+            }
         };
         if is_last {
             // As for a lock, the delete must not be mistaken for a loss.
@@ -503,7 +537,8 @@ impl Claim {
         // If the reply was lost, another client may have deleted the item and left our claim.
         node.is_released = is_last && zxid.is_some();
         node.items.remove(&index);
-        (node.has_unwritten_acks, node.is_in_doubt) = (false, false);
+        node.has_unwritten_acks = false;
+        node.is_in_doubt = false;
         node.version = version.wrapping_add(1);
         node.token_version += 1;
         Ok(())
@@ -513,7 +548,8 @@ impl Claim {
     pub(super) fn watcher(&self) -> Option<GuardWatcher> {
         let (lease, monitor) = self.lease.as_ref()?;
         monitor.start.notify_one();
-        let (hold, checks) = (monitor.hold.watcher(), lease.nodes.fence_checks());
+        let hold = monitor.hold.watcher();
+        let checks = lease.nodes.fence_checks();
         let path = hold.path.as_str();
         Some(GuardWatcher::new(path, vec![hold.clone()], checks))
     }
@@ -628,7 +664,8 @@ impl Lease {
         &self,
         policy: Option<RedeliveryPolicy>,
     ) -> (Result<(), zk_client::Error>, History) {
-        let (contents, mut history) = (self.contents.lock().await, History::default());
+        let contents = self.contents.lock().await;
+        let mut history = History::default();
         let mut is_released = contents.is_released;
         if !is_released && (policy.is_some() || contents.has_unwritten_acks) {
             let updated = self.update_item(&contents, policy, &mut history).await;

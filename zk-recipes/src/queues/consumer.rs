@@ -224,7 +224,7 @@ impl<T> fmt::Debug for QueueConsumer<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let paths = self.consumers.0.iter().map(|consumer| &consumer.store.path);
         f.debug_struct("QueueConsumer")
-            .field("paths", &Vec::from_iter(paths))
+            .field("paths", &paths.collect::<Vec<_>>())
             .finish_non_exhaustive()
     }
 }
@@ -309,9 +309,11 @@ pub(super) struct Consumer {
 
 impl Consumer {
     pub(super) fn start(source: Source, at_most_once: bool) -> Self {
-        let (store, buffer) = (source.store, Arc::new(PrefetchBuffer::new()));
+        let store = source.store;
+        let buffer = Arc::new(PrefetchBuffer::new());
         let (released_tx, released_rx) = mpsc::unbounded_channel();
-        let (pending_releases, (alive, dropped)) = (watch::Sender::new(()), oneshot::channel());
+        let pending_releases = watch::Sender::new(());
+        let (alive, dropped) = oneshot::channel();
         let prefetch = store.options.prefetch;
         let task = ConsumerTask {
             backlog: Backlog::new(store.kind, at_most_once, prefetch, fastrand::u64(..)),
@@ -383,7 +385,8 @@ impl ConsumerTask {
     /// task is aborted.
     async fn run(mut self, exit_guard: TaskExitGuard, dropped: oneshot::Receiver<()>) {
         let error = self.run_with_recovery().await;
-        let (store, buffer) = (Arc::clone(&self.store), Arc::clone(&self.buffer));
+        let store = Arc::clone(&self.store);
+        let buffer = Arc::clone(&self.buffer);
         if !(matches!(error, AttemptError::Closed) && buffer.state().is_closed) {
             buffer.push_error(Error::from_attempt(&store.path, error));
         }
@@ -395,7 +398,7 @@ impl ConsumerTask {
         for error in buffer
             .take_errors()
             .into_iter()
-            .filter(|it| !it.is_closed())
+            .filter(|error| !error.is_closed())
         {
             let context = "queue consumer was dropped with an unreported error";
             store.client.report_background_error(context, error);
@@ -420,7 +423,8 @@ impl ConsumerTask {
                 }
                 error => return error,
             }
-            (self.item_watch, self.claim_watch) = (None, None);
+            self.item_watch = None;
+            self.claim_watch = None;
             self.backlog.on_gap();
             self.buffer.set_has_candidates(false);
             self.buffer.release_unused();
@@ -436,18 +440,18 @@ impl ConsumerTask {
 
     /// Names the lock path if that is what refused the request.
     fn request_error(&self, error: zk_client::Error) -> Error {
-        let (locks, path) = (
-            self.store.lock_path.as_path(),
-            error.path().unwrap_or_default(),
-        );
-        match path == locks.as_str() || child_name(locks, path).is_some() {
-            true => Error::from_client(locks, error),
-            false => self.store.request_error(error),
+        let locks = self.store.lock_path.as_path();
+        let path = error.path().unwrap_or_default();
+        if path == locks.as_str() || child_name(locks, path).is_some() {
+            Error::from_client(locks, error)
+        } else {
+            self.store.request_error(error)
         }
     }
 
     async fn run_loop(&mut self) -> Result<std::convert::Infallible, AttemptError> {
-        let (store, buffer) = (Arc::clone(&self.store), Arc::clone(&self.buffer));
+        let store = Arc::clone(&self.store);
+        let buffer = Arc::clone(&self.buffer);
         let watch = |path: &ZPathBuf| {
             let scope = WatchScope::recursive(path.clone());
             buffer.unless_closed(ManagedWatch::start(store.client.clone(), scope))
@@ -537,7 +541,8 @@ impl ConsumerTask {
             EventKind::Deleted => false,
             EventKind::Gap => {
                 self.claim_watch = None;
-                return self.backlog.on_gap();
+                self.backlog.on_gap();
+                return;
             }
             _ => return,
         };
@@ -574,7 +579,8 @@ impl ConsumerTask {
 
     /// Lists the queue, and deletes what crashed consumers left behind for items that are gone.
     async fn list_items(&mut self) -> Result<(), AttemptError> {
-        let (store, buffer) = (Arc::clone(&self.store), Arc::clone(&self.buffer));
+        let store = Arc::clone(&self.store);
+        let buffer = Arc::clone(&self.buffer);
         let list_claims = (!self.at_most_once).then(|| list_claims(&store));
         let list_claims = futures_util::future::OptionFuture::from(list_claims);
         // Sync, because a lagging server lists claims that are gone, which would make a sole
@@ -587,7 +593,8 @@ impl ConsumerTask {
             // A read-only server rejects the sync, but nothing can be claimed there either.
             tracing::debug!(%error, "failed to sync before listing a queue");
         }
-        let (claims, listing) = (claims.transpose()?.flatten(), listing?);
+        let claims = claims.transpose()?.flatten();
+        let listing = listing?;
         // The next claim normally deletes these, but Curator or an operator may remove the item.
         for (owner, item) in abandoned_owners(claims.as_deref().unwrap_or_default()) {
             let delete = store
@@ -628,8 +635,11 @@ impl ConsumerTask {
                 Ok(NodeData { data, stat, .. }) => {
                     // Copy the data so that it does not keep the whole receive buffer alive.
                     let data = Bytes::copy_from_slice(&data);
-                    let history = self.store.decode(data.clone()).map(|it| it.history);
-                    let history = history.unwrap_or_default();
+                    let history = self
+                        .store
+                        .decode(data.clone())
+                        .map(|envelope| envelope.history)
+                        .unwrap_or_default();
                     self.backlog.on_read(
                         ItemNode {
                             key,
@@ -675,7 +685,9 @@ impl ConsumerTask {
         match claimed {
             Ok(claims) => self.deliver(claims).await,
             Err(ClaimError::Lost(attempt)) => self.backlog.on_attempt(attempt, now),
-            Err(ClaimError::Blocked) => _ = self.backlog.on_refused(first, IDLE_TIMEOUT, now),
+            Err(ClaimError::Blocked) => {
+                self.backlog.on_refused(first, IDLE_TIMEOUT, now);
+            }
             Err(ClaimError::Failed(AttemptError::SessionEnded | AttemptError::NodeGone)) => {
                 self.backlog.on_attempt(Attempt::Changed(first), now);
             }
@@ -695,7 +707,10 @@ impl ConsumerTask {
             }
             TakeResult::Gone => {}
             TakeResult::InDoubt => {
-                let items = self.store.decode(node.data.clone()).map(|it| it.items);
+                let items = self
+                    .store
+                    .decode(node.data.clone())
+                    .map(|envelope| envelope.items);
                 for data in items.unwrap_or_else(|_| vec![node.data]) {
                     self.buffer.push_error(in_doubt_error(&path, data));
                 }
@@ -711,7 +726,8 @@ impl ConsumerTask {
     async fn deliver(&mut self, claims: Vec<Claimed>) {
         let keys = claims.iter().map(|(claim, _)| claim.key.clone()).collect();
         self.backlog.on_attempt(Attempt::Won(keys), self.now());
-        let (store, mut deliveries) = (Arc::clone(&self.store), Vec::new());
+        let store = Arc::clone(&self.store);
+        let mut deliveries = Vec::new();
         for (claim, items) in claims {
             let is_exhausted = store.options.redelivery.is_exhausted(claim.history);
             for (index, data) in items.into_iter().enumerate() {

@@ -16,6 +16,10 @@ const VERSION: u32 = 0x0001_0001;
 const ITEM_OPCODE: u8 = 1;
 const EOF_OPCODE: u8 = 2;
 const HISTORY_TAG: &[u8] = b"RDLV";
+/// The size of the version and the end opcode.
+const NODE_OVERHEAD_BYTES: usize = 5;
+/// The size of an item's opcode and length.
+const ITEM_OVERHEAD_BYTES: usize = 5;
 
 /// The contents of an item node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,7 +30,7 @@ pub(super) struct Envelope {
 
 /// Returns the encoding overhead, in bytes, for a node that contains `items` items.
 pub(super) fn overhead(items: usize) -> usize {
-    5 + items * 5
+    NODE_OVERHEAD_BYTES + items * ITEM_OVERHEAD_BYTES
 }
 
 pub(super) fn encode<'a>(items: impl IntoIterator<Item = &'a Bytes>, history: History) -> Bytes {

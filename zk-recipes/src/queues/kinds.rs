@@ -20,6 +20,9 @@ use crate::error::Error;
 use crate::format::Format;
 use crate::operation::Operation;
 
+/// The due time, since the Unix epoch, of an item whose delay overflows `SystemTime`.
+const FAR_FUTURE: Duration = Duration::from_millis((u32::MAX as u64) << 16);
+
 /// Implements the methods that every queue type has.
 macro_rules! common_methods {
     () => {
@@ -448,7 +451,7 @@ impl<T: Send + 'static> DistributedDelayQueue<T> {
         let now = self.shared.store.client.wall_time();
         // If the delay overflows `SystemTime`, use a due time in the far future.
         let due = now.checked_add(delay);
-        let latest = SystemTime::UNIX_EPOCH + Duration::from_millis(u64::from(u32::MAX) << 16);
+        let latest = SystemTime::UNIX_EPOCH + FAR_FUTURE;
         self.put_with_prefix(&names::delay_prefix(due.unwrap_or(latest)), items)
     }
 

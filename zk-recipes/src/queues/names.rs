@@ -21,7 +21,12 @@
 
 use std::time::{Duration, SystemTime};
 
-use crate::contender::order::Sequence;
+use crate::contender::order::{SEQUENCE_DIGITS, Sequence};
+
+/// The number of hex digits to which Curator pads a priority or a due time.
+const HEX_DIGITS: usize = 8;
+/// The length of a priority: a sign digit and the hex digits.
+const PRIORITY_DIGITS: usize = 1 + HEX_DIGITS;
 
 /// The type of a queue, which determines the format of its item names.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -58,12 +63,15 @@ impl Kind {
             let rest = prefix.strip_prefix(Self::Plain.item_prefix())?;
             match between_pipes(rest) {
                 // An id can look like a due time.
-                Some(due) if due.len() >= 8 && is_hex(due) => (
+                Some(due) if due.len() >= HEX_DIGITS && is_hex(due) => (
                     "DistributedDelayQueue",
                     matches!(self, Self::Delay | Self::Id),
                 ),
                 Some(_) => ("DistributedIdQueue", self == Self::Id),
-                None if rest.len() == 9 && rest.starts_with(['0', '1']) && is_hex(rest) => {
+                None if rest.len() == PRIORITY_DIGITS
+                    && rest.starts_with(['0', '1'])
+                    && is_hex(rest) =>
+                {
                     ("DistributedPriorityQueue", self == Self::Priority)
                 }
                 // Curator gives a requeued item a plain name.
@@ -97,7 +105,7 @@ impl Kind {
 
 /// Splits a name into its prefix and its trailing sequence number.
 fn split_sequence(name: &str) -> Option<(&str, i64)> {
-    let (prefix, digits) = name.split_at_checked(name.len().checked_sub(10)?)?;
+    let (prefix, digits) = name.split_at_checked(name.len().checked_sub(SEQUENCE_DIGITS)?)?;
     let number = Sequence::parse(digits)?;
     // Once the server's sequence counter overflows, the numbers no longer reflect creation order.
     let number = if number.is_ordered() {
@@ -110,7 +118,9 @@ fn split_sequence(name: &str) -> Option<(&str, i64)> {
 
 fn parse_priority(rest: &str) -> Option<i32> {
     // The format is a sign digit, eight hex digits and the sequence number.
-    let digits = rest.get(1..9).filter(|_| rest.len() >= 19)?;
+    let digits = rest
+        .get(1..PRIORITY_DIGITS)
+        .filter(|_| rest.len() >= PRIORITY_DIGITS + SEQUENCE_DIGITS)?;
     u32::from_str_radix(digits, 16).ok().map(u32::cast_signed)
 }
 

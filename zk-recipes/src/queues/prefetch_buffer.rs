@@ -20,6 +20,9 @@ use crate::guard::task::AnyValue;
 use crate::session::AttemptError;
 use crate::sync::Mutex;
 
+/// The factor by which the pickup delay may grow at once, in addition to [`IDLE_TIMEOUT`].
+const PICKUP_DELAY_GROWTH: u32 = 4;
+
 /// The state shared between a consumer and its background task.
 pub(super) struct PrefetchBuffer {
     started: Instant,
@@ -82,9 +85,10 @@ impl PrefetchBuffer {
     pub(super) fn poll_stopped(&self, cx: &Context<'_>) -> Poll<()> {
         let mut state = self.state();
         state.waker = Some(cx.waker().clone());
-        match state.has_task_exited {
-            true => Poll::Ready(()),
-            false => Poll::Pending,
+        if state.has_task_exited {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
         }
     }
 
@@ -139,11 +143,12 @@ impl PrefetchBuffer {
     /// Returns the next item or error. If there is none, requests an item if the task knows of one.
     pub(super) fn poll(&self, cx: &Context<'_>) -> Polled {
         let mut state = self.state();
-        (state.is_requested, state.last_poll) = (false, self.now());
+        state.is_requested = false;
+        state.last_poll = self.now();
         if let Some(served_at) = state.served_at.take() {
             // Growing gradually keeps one long pause from hoarding the next item for as long.
-            state.pickup_delay =
-                (state.last_poll - served_at).min(4 * state.pickup_delay + IDLE_TIMEOUT);
+            state.pickup_delay = (state.last_poll - served_at)
+                .min(PICKUP_DELAY_GROWTH * state.pickup_delay + IDLE_TIMEOUT);
         }
         if let Some(error) = state.errors.pop_front() {
             return Polled::Ready(Err(error));
@@ -170,10 +175,11 @@ impl PrefetchBuffer {
 
     pub(super) fn push(&self, deliveries: Vec<Delivery<AnyValue>>) {
         let mut state = self.state();
-        let deliveries = deliveries.into_iter();
-        state
-            .ready
-            .extend(deliveries.map(|delivery| (delivery.sort_key(), delivery)));
+        state.ready.extend(
+            deliveries
+                .into_iter()
+                .map(|delivery| (delivery.sort_key(), delivery)),
+        );
         if state.is_requested {
             state.served_at = Some(self.now());
         }

@@ -82,7 +82,8 @@ impl<'q> Put<'q> {
         name: &str,
         items: impl IntoIterator<Item = impl IntoItem<T>>,
     ) -> Self {
-        let (mut put, name) = (Self::empty(queue), name.into());
+        let mut put = Self::empty(queue);
+        let name = name.into();
         for item in items {
             if !put.push(&name, serializer.serialize(item)) {
                 break;
@@ -103,7 +104,8 @@ impl<'q> Put<'q> {
 
     /// Adds a serialized item. Returns `false` if its serialization has failed.
     fn push(&mut self, name: &Arc<str>, data: Result<Bytes, String>) -> bool {
-        let (name, path) = (Arc::clone(name), self.queue.store.path.as_str());
+        let name = Arc::clone(name);
+        let path = self.queue.store.path.as_str();
         match (&mut self.items, data) {
             (Ok(items), Ok(data)) => items.push(NewItem { name, data }),
             (items, Err(reason)) => {
@@ -398,7 +400,8 @@ impl Shared {
     }
 
     pub(super) fn remove(&self, id: &str) -> Operation<'_, u32> {
-        let (store, id) = (&self.store, id.to_owned());
+        let store = &self.store;
+        let id = id.to_owned();
         let remove = |written| async move { store.remove(&id, &written).await };
         Operation::staged_write(&store.user_client, store.path.as_str(), remove)
     }
@@ -444,8 +447,10 @@ async fn run_background_puts(
         // Wait only until the queue has room for the first put, then batch as many further puts as
         // fit. The queue might never have room for all buffered puts at once.
         let admission = store.capacity.admit(&store, first.len(), false).await;
-        let (mut count, mut bytes) = (first.len(), store.request_size(&first));
-        let (mut batch, mut permits) = (vec![first], vec![permit]);
+        let mut count = first.len();
+        let mut bytes = store.request_size(&first);
+        let mut batch = vec![first];
+        let mut permits = vec![permit];
         while let Ok(admission) = &admission
             && let Ok(command) = commands.try_recv()
         {
@@ -454,7 +459,8 @@ async fn run_background_puts(
                     if count + more.len() <= MAX_BATCH_ITEMS.min(admission.room)
                         && bytes + permit.num_permits() <= MAX_DATA_BYTES =>
                 {
-                    (count, bytes) = (count + more.len(), bytes + permit.num_permits());
+                    count += more.len();
+                    bytes += permit.num_permits();
                     batch.push(more);
                     permits.push(permit);
                 }
@@ -498,7 +504,8 @@ async fn put_batch(store: &ItemStore, puts: &[Vec<NewItem>]) -> Result<(), Error
 /// Adds `items`, and sends them again if their outcome is unknown. There is no caller who could
 /// decide, and a duplicate is better than a lost item.
 async fn put_at_least_once(store: &ItemStore, items: &[NewItem]) -> Result<(), Error> {
-    let (mut connection, written) = (ConnectionMonitor::new(&store.client), WriteFlag::default());
+    let mut connection = ConnectionMonitor::new(&store.client);
+    let written = WriteFlag::default();
     loop {
         let put = store.put_ignoring_capacity(items, &written).await;
         let is_lost = |error: &Error| error.outcome() == Outcome::Unknown && error.is_transient();

@@ -104,16 +104,22 @@ struct Shard<Q = AnyQueue> {
 
 /// A queue whose type is hidden, so that the sharder is compiled only once.
 #[derive(Clone)]
-struct AnyQueue(Arc<dyn Any + Send + Sync>, Source);
+struct AnyQueue {
+    queue: Arc<dyn Any + Send + Sync>,
+    source: Source,
+}
 
 impl AnyQueue {
     fn new<Q: Queue>(queue: Q) -> Self {
         let source = queue.source();
-        Self(Arc::new(queue), source)
+        Self {
+            queue: Arc::new(queue),
+            source,
+        }
     }
 
     fn typed<Q: Queue>(&self) -> Q {
-        let queue = self.0.downcast_ref::<Q>();
+        let queue = self.queue.downcast_ref::<Q>();
         queue
             .expect("a sharder has its allocator's queue type")
             .clone()
@@ -233,7 +239,10 @@ impl Sharder {
         let changes = Changes::new(shards, |mut shards| async move {
             shards.changed().await.ok()?;
             let Shards { list, error } = shards.borrow().clone();
-            let sources = list.iter().map(|shard| shard.queue.1.clone()).collect();
+            let sources = list
+                .iter()
+                .map(|shard| shard.queue.source.clone())
+                .collect();
             Some(((sources, error), shards))
         });
         ShardConsumers {
@@ -387,13 +396,16 @@ impl<Q: Queue> QueueSharderBuilder<Q> {
 
 impl Options {
     fn start(self) -> Result<Sharder, Error> {
-        let (path, lock_path) = (validate_path(&self.path)?, validate_path(&self.lock_path)?);
+        let path = validate_path(&self.path)?;
+        let lock_path = validate_path(&self.lock_path)?;
         if self.threshold == 0 || self.max_queues == 0 || self.interval.is_zero() {
             let reason = "a sharder's threshold, max_queues and interval must be positive";
             return Err(Error::new(self.path, ErrorKind::InvalidArgument(reason)));
         }
-        let (list, error) = (Vec::new(), None);
-        let (shards_tx, shards) = watch::channel(Shards { list, error });
+        let (shards_tx, shards) = watch::channel(Shards {
+            list: Vec::new(),
+            error: None,
+        });
         let sharder = Sharder {
             client: self.client.clone(),
             path: path.clone(),
@@ -444,7 +456,8 @@ impl SharderTask {
                         let context = "failed to refresh the list of queue shards";
                         self.client.report_background_error(context, error.clone());
                     }
-                    self.shards_tx.send_modify(|it| it.error = Some(error));
+                    self.shards_tx
+                        .send_modify(|shards| shards.error = Some(error));
                     if !pause(&self.client, backoff.next_delay()).await {
                         return;
                     }
@@ -471,7 +484,8 @@ impl SharderTask {
             self.create_shard().await.map_err(failed)?;
         };
         let previous = self.shards_tx.borrow().list.clone();
-        let (mut shards, mut refusal) = (Vec::new(), None);
+        let mut shards = Vec::new();
+        let mut refusal = None;
         for name in names {
             let path = child_path(self.path.as_path(), &name);
             let item_count = match self.client.exists(&path).send().await {
@@ -516,8 +530,10 @@ impl SharderTask {
                 );
             }
         }
-        let (list, error) = (shards, None);
-        self.shards_tx.send_replace(Shards { list, error });
+        self.shards_tx.send_replace(Shards {
+            list: shards,
+            error: None,
+        });
         Ok(changed)
     }
 
@@ -606,7 +622,8 @@ impl<T: Send + 'static> ShardedConsumer<T> {
 
 impl ShardConsumers {
     fn close(&mut self) -> Operation<'_, Vec<Received>> {
-        let (changes, consumers) = (&mut self.changes, &self.consumers);
+        let changes = &mut self.changes;
+        let consumers = &self.consumers;
         Operation::shutdown(&self.client, self.path.as_str(), async move {
             *changes = None;
             Ok(consumers.stop().await)

@@ -37,6 +37,8 @@ use crate::znode::persistent_watch::{ManagedWatch, WatchScope};
 
 /// How many cached keys to check in one request after another client has taken the first.
 const CHECK_BATCH_KEYS: usize = 128;
+/// The factor by which each lost race grows the range of the pause before the next attempt.
+const SPREAD_GROWTH: usize = 8;
 
 /// A queue with at-most-once delivery.
 ///
@@ -194,7 +196,8 @@ impl SimpleDistributedQueue {
 
     fn take_within(&self, timeout: Duration) -> BoxFuture<'_, Result<Bytes, Error>> {
         Box::pin(async move {
-            let (deadline, written) = (Arc::new(WaitTimeout::new(timeout)), WriteFlag::default());
+            let deadline = Arc::new(WaitTimeout::new(timeout));
+            let written = WriteFlag::default();
             let take = self.take_with(Some(&deadline), &written);
             match deadline
                 .wait(&self.shared.store.client, self.path().as_str(), take)
@@ -291,7 +294,8 @@ impl SimpleDistributedQueue {
         Box::pin(async move {
             let store = &self.shared.store;
             coop::consume_budget().await;
-            let (mut spread, mut watch) = (1_usize, None);
+            let mut spread = 1_usize;
+            let mut watch = None;
             loop {
                 // Register for the notification before checking for canceled calls. Otherwise we
                 // could miss a call that is canceled right after the check.
@@ -328,7 +332,7 @@ impl SimpleDistributedQueue {
                     return Ok(Some(data));
                 }
                 written.clear();
-                spread = spread.saturating_mul(8);
+                spread = spread.saturating_mul(SPREAD_GROWTH);
             }
         })
     }
@@ -348,7 +352,9 @@ impl SimpleDistributedQueue {
                 return Ok(true);
             }
             let latency = started.elapsed();
-            let Some(deadline) = deadline.filter(|it| watch.is_some() || !it.is_expired()) else {
+            let Some(deadline) =
+                deadline.filter(|deadline| watch.is_some() || !deadline.is_expired())
+            else {
                 return Ok(false);
             };
             // The first event of a new watch is a gap, which leads to another listing.
@@ -375,7 +381,8 @@ impl SimpleDistributedQueue {
         watch: &mut ManagedWatch,
         latency: Duration,
     ) -> Result<(), AttemptError> {
-        let (mut added, mut resume_at) = (BTreeSet::new(), Instant::now());
+        let mut added = BTreeSet::new();
+        let mut resume_at = Instant::now();
         loop {
             let event = tokio::select! {
                 biased;
@@ -416,7 +423,8 @@ impl SimpleDistributedQueue {
         let mut cache = self.cache.lock();
         cache.unreadable.retain(|key| listing.keys.remove(key));
         if !listing.keys.is_empty() {
-            (cache.keys, cache.listed_at) = (listing.keys, listing.pzxid);
+            cache.keys = listing.keys;
+            cache.listed_at = listing.pzxid;
             return Ok(true);
         }
         match listing.wrong_kind {
@@ -444,7 +452,8 @@ struct Removal {
 
 impl Removal {
     fn spawn(self, spread: usize) -> impl Future<Output = Removed> {
-        let (mut result, path) = (self.result.subscribe(), self.store.path.clone());
+        let mut result = self.result.subscribe();
+        let path = self.store.path.clone();
         tokio::spawn(async move {
             if let Err(error) = self.run(spread).await {
                 let context = "a canceled take failed; its queue item may be lost";
@@ -467,19 +476,22 @@ impl Removal {
         let Some(data) = self.result.borrow().lock().take().unwrap_or(Ok(None))? else {
             return Ok(());
         };
-        let (name, written) = (Kind::Simple.item_prefix().into(), WriteFlag::default());
+        let name = Kind::Simple.item_prefix().into();
+        let written = WriteFlag::default();
         let items = [NewItem { name, data }];
         self.store.put_ignoring_capacity(&items, &written).await
     }
 
     /// Tries the cached items in order. `spread` is the range of the next pause, in round trips.
     async fn remove_first(&self, mut spread: usize) -> Removed {
-        let (store, session) = (&self.store, self.store.client.session_id());
+        let store = &self.store;
+        let session = self.store.client.session_id();
         loop {
             let Some(key) = self.cache.lock().keys.pop_first() else {
                 return Ok(None);
             };
-            let (path, started) = (store.item_path(&key), Instant::now());
+            let path = store.item_path(&key);
+            let started = Instant::now();
             match store.client.get_data(&path).send().await {
                 // The caller may be long gone. If not, it starts another removal.
                 Ok(_)
@@ -512,10 +524,11 @@ impl Removal {
                 }
                 Err(error) if error.is_no_node() => {}
                 Err(error) => {
-                    match is_unreadable(&error) {
-                        true => self.cache.lock().unreadable.insert(key),
-                        false => self.cache.lock().keys.insert(key),
-                    };
+                    if is_unreadable(&error) {
+                        self.cache.lock().unreadable.insert(key);
+                    } else {
+                        self.cache.lock().keys.insert(key);
+                    }
                     return Err(not_taken(store, error));
                 }
             }
@@ -528,7 +541,7 @@ impl Removal {
             }
             let checked = self.forget_taken_keys().await;
             checked.map_err(|error| not_taken(store, error))?;
-            spread = spread.saturating_mul(8);
+            spread = spread.saturating_mul(SPREAD_GROWTH);
         }
     }
 

@@ -27,6 +27,8 @@ use crate::znode::{MAX_DATA_BYTES, check_limit, child_path, create_if_absent, is
 
 /// The estimated size that each item adds to a multi request, excluding the item's data and path.
 const OP_OVERHEAD_BYTES: usize = 100;
+/// The most times that an item's path appears in a multi that claims or requeues it.
+const MAX_PATHS_PER_ITEM: usize = 7;
 
 pub(super) const MAX_BACKGROUND_ACKS: u32 = 256;
 
@@ -102,7 +104,8 @@ impl ItemStore {
 
     /// Returns an error if `name` is an item of another type of queue.
     pub(super) fn wrong_kind(&self, name: &str) -> Option<Error> {
-        let (found, node) = (self.kind.foreign_type(name)?, name.to_owned());
+        let found = self.kind.foreign_type(name)?;
+        let node = name.to_owned();
         let kind = ErrorKind::Queue(QueueError::WrongKind { node, found });
         Some(Error::new(self.path.as_str(), kind))
     }
@@ -121,8 +124,10 @@ impl ItemStore {
         if self.kind.has_envelope() {
             return envelope::decode(data);
         }
-        let (items, history) = (vec![data], History::default());
-        Ok(Envelope { items, history })
+        Ok(Envelope {
+            items: vec![data],
+            history: History::default(),
+        })
     }
 
     /// Commits a transaction exactly once.
@@ -137,7 +142,7 @@ impl ItemStore {
         let parent = self.commit_markers.parent();
         let is_marker = |path: &str| {
             path.rsplit_once('/')
-                .is_some_and(|(it, _)| parent.as_str() == it)
+                .is_some_and(|(head, _)| parent.as_str() == head)
         };
         loop {
             let mut error = match self.commit_markers.commit(&build).await {
@@ -157,9 +162,10 @@ impl ItemStore {
                     Err(refused) => error = refused,
                 }
             }
-            return match error.is_no_auth() {
-                true => commit_unmarked(&self.client, build).await,
-                false => Err(error),
+            return if error.is_no_auth() {
+                commit_unmarked(&self.client, build).await
+            } else {
+                Err(error)
             };
         }
     }
@@ -178,7 +184,7 @@ impl ItemStore {
         // contains the item's path up to seven times.
         let requeue_size = |item: &NewItem| {
             let name = self.path.as_str().len() + item.name.len();
-            self.request_size(std::slice::from_ref(item)) + 6 * name
+            self.request_size(std::slice::from_ref(item)) + (MAX_PATHS_PER_ITEM - 1) * name
         };
         let largest = items.iter().map(requeue_size).max().unwrap_or_default();
         let bytes = self.request_size(items).max(largest);
@@ -350,7 +356,9 @@ impl ItemStore {
                     Err(error) => return Err(failed(error, removed)),
                 }
             };
-            removed += u32::from(was_removed);
+            if was_removed {
+                removed += 1;
+            }
         }
         Ok(removed)
     }

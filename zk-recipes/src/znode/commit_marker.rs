@@ -52,24 +52,28 @@ const MAX_MARKER_VERSION: i32 = 1 << 30;
 pub(crate) enum CommitProof<'p> {
     /// The transaction deletes the node with this czxid.
     Deletes(&'p ZPathBuf, Zxid),
-    /// The transaction gives the node this version, which is 0 if it creates the node. The flag is
-    /// set if the node is known to have been created.
-    Version(&'p ZPathBuf, i32, bool),
+    /// The transaction gives the node this version, which is 0 if it creates the node.
+    Version {
+        path: &'p ZPathBuf,
+        version: i32,
+        /// Whether the node is known to have been created.
+        is_created: bool,
+    },
 }
 
 impl CommitProof<'_> {
     /// Returns whether the transaction committed, or `None` if that can no longer be determined.
     async fn is_committed(self, client: &Client) -> Result<Option<bool>, Error> {
-        let (Self::Deletes(path, _) | Self::Version(path, ..)) = self;
+        let (Self::Deletes(path, _) | Self::Version { path, .. }) = self;
         // Sync first, because the lost request may have gone through another server.
         let connection = ConnectionMonitor::new(client);
         connection.sync(client, path.as_path()).await?;
         Ok(match (self, client.exists(path).send().await?) {
             // Another task in this session may have re-created the node.
             (Self::Deletes(_, czxid), found) => Some(found.is_none_or(|stat| stat.czxid != czxid)),
-            (Self::Version(_, version, _), Some(stat)) => Some(stat.version >= version),
+            (Self::Version { version, .. }, Some(stat)) => Some(stat.version >= version),
             // If another client deleted the node, the outcome cannot be determined.
-            (Self::Version(.., is_created), None) => (!is_created).then_some(false),
+            (Self::Version { is_created, .. }, None) => (!is_created).then_some(false),
         })
     }
 }
@@ -232,7 +236,11 @@ impl Marker {
                 _ => _ = multi.set_data(path, "").version(number - 1),
             }
         };
-        let proof = CommitProof::Version(path, number, is_created);
+        let proof = CommitProof::Version {
+            path,
+            version: number,
+            is_created,
+        };
         let result = commit(client, with_marker, proof).await;
         let mut state = self.state.lock();
         let Err(failed) = result else {
