@@ -127,7 +127,7 @@ impl HoldSet {
         .await
     }
 
-    /// Waits until `check` returns `Err(value)`, then returns `value`.
+    /// Waits until `check` returns `Check::Met(value)`, then returns `value`.
     ///
     /// `check` is called on every poll and on every state change. If it returns a delay, it is also
     /// called after that delay.

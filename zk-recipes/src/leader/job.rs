@@ -346,7 +346,9 @@ async fn deadline_within(client: &Client, term: &GuardWatcher, warning: Duration
                 std::future::pending().await
             }
             Duration::ZERO => return,
-            remaining => drop(timeout(remaining, jumps.changed()).await),
+            remaining => {
+                let _ = timeout(remaining, jumps.changed()).await;
+            }
         }
     }
 }
