@@ -455,7 +455,8 @@ impl Subscriber {
             (None, new) => new.map(CacheChange::Created),
         });
         self.ready = Some(Box::new(stale.into_iter().chain(changes).chain(live)));
-        (self.is_live, self.stale_count, self.seen) =
-            (snapshot.is_live, snapshot.stale_count, snapshot.tree);
+        self.is_live = snapshot.is_live;
+        self.stale_count = snapshot.stale_count;
+        self.seen = snapshot.tree;
     }
 }

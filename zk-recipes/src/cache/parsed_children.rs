@@ -29,6 +29,16 @@ pub(crate) struct ParsedChildren<T> {
     parses_per_poll: usize,
 }
 
+/// The valid children and the errors of the invalid ones.
+pub(crate) struct Snapshots<T> {
+    pub(crate) valid: Snapshot<T>,
+    #[cfg_attr(
+        not(feature = "discovery"),
+        expect(dead_code, reason = "only service discovery reads it")
+    )]
+    pub(crate) invalid: Snapshot<Error>,
+}
+
 struct State<T> {
     parse: Parse<T>,
     tree: Tree,
@@ -86,8 +96,8 @@ impl<T> ParsedChildren<T> {
         coop::consume_budget().await;
         let target = self.state.lock().pass + 1;
         loop {
-            if let Some((valid, _)) = self.update(target, self.parses_per_poll) {
-                return valid;
+            if let Some(snapshots) = self.update(target, self.parses_per_poll) {
+                return snapshots.valid;
             }
             yield_now().await;
         }
@@ -95,28 +105,29 @@ impl<T> ParsedChildren<T> {
 
     /// Returns the valid children and the errors of the invalid ones, without yielding.
     #[cfg(feature = "discovery")]
-    pub(crate) fn snapshots_now(&self) -> (Snapshot<T>, Snapshot<Error>) {
+    pub(crate) fn snapshots_now(&self) -> Snapshots<T> {
         let target = self.state.lock().pass + 1;
         self.update(target, usize::MAX)
             .expect("there is no limit on the number of parses")
     }
 
     /// Parses up to `limit` changed children. Returns the snapshots once pass `target` is complete.
-    fn update(&self, target: u64, limit: usize) -> Option<(Snapshot<T>, Snapshot<Error>)> {
+    fn update(&self, target: u64, limit: usize) -> Option<Snapshots<T>> {
         let mut state = self.state.lock();
         for _ in 0..limit {
             if state.pass > target {
-                return Some((state.valid.clone(), state.invalid.clone()));
+                return Some(state.snapshots());
             }
             match state.outdated.next() {
                 Some((old, new)) => state.update_child(new.or(old)?.name()),
                 None if state.pass == target => {
-                    return Some((state.valid.clone(), state.invalid.clone()));
+                    return Some(state.snapshots());
                 }
                 None => {
                     let tree = self.cache.watcher().with_tree(Tree::clone);
                     state.outdated = TreeDiff::between(&state.tree, &tree);
-                    (state.tree, state.pass) = (tree, state.pass + 1);
+                    state.tree = tree;
+                    state.pass += 1;
                 }
             }
         }
@@ -144,6 +155,13 @@ impl<T> Clone for ParsedChildren<T> {
 }
 
 impl<T> State<T> {
+    fn snapshots(&self) -> Snapshots<T> {
+        Snapshots {
+            valid: self.valid.clone(),
+            invalid: self.invalid.clone(),
+        }
+    }
+
     /// Makes the entry for `name` match the tree. This is idempotent, so it does no harm if `name`
     /// belongs to the parent, which the tree also contains.
     fn update_child(&mut self, name: &str) {
@@ -222,7 +240,9 @@ impl<T> Subscriber<T> {
 
 /// Splits `deltas` into the added, removed and changed values.
 pub(crate) async fn partition<T: Clone>(deltas: Vec<Delta<T>>) -> [Vec<T>; 3] {
-    let [mut added, mut removed, mut changed] = [const { Vec::new() }; 3];
+    let mut added = Vec::new();
+    let mut removed = Vec::new();
+    let mut changed = Vec::new();
     for delta in deltas {
         match delta {
             Delta::Added(new) => added.push(new.value.clone()),

@@ -160,7 +160,8 @@ impl PersistentWatcherBuilder {
     ///
     /// Cancel safe. Dropping the future leaves no watch behind.
     pub fn start(self) -> Operation<'static, PersistentWatcher> {
-        let (client, path) = (self.client.clone(), self.path.clone());
+        let client = self.client.clone();
+        let path = self.path.clone();
         Operation::read(&client, path, async move {
             let scope = WatchScope {
                 path: validate_path(&self.path)?,

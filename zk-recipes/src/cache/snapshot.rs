@@ -130,11 +130,15 @@ impl<T> Snapshot<T> {
         let (index, position) = self.search(entry.node.name());
         let chunks = Arc::make_mut(&mut self.chunks);
         let Some(chunk) = chunks.get_mut(index) else {
-            return chunks.push(Chunk::new(0, vec![entry]));
+            chunks.push(Chunk::new(0, vec![entry]));
+            return;
         };
         let entries = Arc::make_mut(&mut chunk.entries);
         match position {
-            Ok(position) => return entries[position] = entry,
+            Ok(position) => {
+                entries[position] = entry;
+                return;
+            }
             Err(position) => entries.insert(position, entry),
         }
         if entries.len() > MAX_CHUNK_ENTRIES {
@@ -194,11 +198,14 @@ impl<T> Snapshot<T> {
         if Arc::ptr_eq(&self.chunks, &newer.chunks) {
             return Vec::new();
         }
-        let (mut old_chunks, mut new_chunks) = (Vec::new(), Vec::new());
-        let order = |old: &&Chunk<T>, new: &&Chunk<T>| match Arc::ptr_eq(&old.entries, &new.entries)
-        {
-            true => Ordering::Equal,
-            false => old.first_name().cmp(new.first_name()).then(Ordering::Less),
+        let mut old_chunks = Vec::new();
+        let mut new_chunks = Vec::new();
+        let order = |old: &&Chunk<T>, new: &&Chunk<T>| {
+            if Arc::ptr_eq(&old.entries, &new.entries) {
+                Ordering::Equal
+            } else {
+                old.first_name().cmp(new.first_name()).then(Ordering::Less)
+            }
         };
         for pair in merge_join(self.chunks.iter(), newer.chunks.iter(), order) {
             match pair {
@@ -207,10 +214,8 @@ impl<T> Snapshot<T> {
                 _ => {}
             }
         }
-        let (old, new) = (
-            old_chunks.into_iter().flatten(),
-            new_chunks.into_iter().flatten(),
-        );
+        let old = old_chunks.into_iter().flatten();
+        let new = new_chunks.into_iter().flatten();
         let pairs = merge_join(old, new, |old, new| old.node.name().cmp(new.node.name()));
         let deltas = pairs.filter_map(|pair| match pair {
             (Some(old), Some(new)) => (!Arc::ptr_eq(old, new)).then(|| Delta::Changed {
@@ -240,7 +245,8 @@ fn merge_join<I: Iterator>(
     right: I,
     order: impl Fn(&I::Item, &I::Item) -> Ordering,
 ) -> impl Iterator<Item = (Option<I::Item>, Option<I::Item>)> {
-    let (mut left, mut right) = (left.peekable(), right.peekable());
+    let mut left = left.peekable();
+    let mut right = right.peekable();
     std::iter::from_fn(move || {
         let order = match (left.peek(), right.peek()) {
             (None, None) => return None,

@@ -78,7 +78,12 @@ const NODE_OVERHEAD_BYTES: usize = 100;
 /// assert_eq!(settings.uploads, 5);
 ///
 /// // Both keys are written atomically.
-/// config.update(|s| (s.colour, s.uploads) = ("blue".into(), s.uploads * 2)).await?;
+/// config
+///     .update(|settings| {
+///         settings.colour = "blue".into();
+///         settings.uploads *= 2;
+///     })
+///     .await?;
 /// assert_eq!(client.get_data("/app/config/colour").await?.data, r#""blue""#);
 ///
 /// let mut changes = config.changes();
@@ -478,7 +483,8 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
         } = &*self.inner;
         let new = self.to_json(value);
         Operation::staged_write(user_client, self.path().as_str(), |flag| async move {
-            let (new, mut conflicts) = (new?, ConflictCounter::default());
+            let new = new?;
+            let mut conflicts = ConflictCounter::default();
             loop {
                 tree_cache.sync().await?;
                 let tree = tree_cache.watcher().with_tree(Tree::clone);
@@ -530,7 +536,8 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
         ops: Vec<Op>,
         conflicts: &mut ConflictCounter,
     ) -> Result<bool, Error> {
-        let (path, client) = (self.path(), &self.inner.client);
+        let path = self.path();
+        let client = &self.inner.client;
         check_limit(path.as_str(), ops.iter().map(Op::len).sum(), MAX_DATA_BYTES)?;
         let czxid = tree.root().map(|root| root.record.stat().czxid);
         let mut unknown_outcome = None;
@@ -680,8 +687,8 @@ async fn read_busy_keys(
     }
     // A multi-read need not be atomic, so read all keys twice and compare.
     let mut reads = client.multi_read();
-    let [first, second]: [Vec<_>; 2] =
-        [(); 2].map(|()| busy.keys().map(|path| reads.get_data(path)).collect());
+    let first: Vec<_> = busy.keys().map(|path| reads.get_data(path)).collect();
+    let second: Vec<_> = busy.keys().map(|path| reads.get_data(path)).collect();
     let results = reads.commit().await.ok()?;
     let mut tree = tree.clone();
     for (path, (first, second)) in busy.keys().zip(first.into_iter().zip(second)) {
@@ -705,14 +712,16 @@ async fn run_publisher<T: DeserializeOwned + Send + Sync + 'static>(
     mut fetch_rx: mpsc::UnboundedReceiver<FetchReply<T>>,
 ) {
     let mut watcher = tree_cache.watcher().clone();
-    let (mut last_tree, mut reply_tx) = (None, None);
+    let mut last_tree = None;
+    let mut reply_tx = None;
     loop {
         match consistent_snapshot(&client, &tree_cache, &mut watcher).await {
             Ok(tree) => {
                 let is_new = |last_tree: &Tree| !has_same_keys(last_tree, &tree);
                 if last_tree.as_ref().is_none_or(is_new) {
-                    let (publisher, loader, copy) =
-                        (publisher.clone(), loader.clone(), tree.clone());
+                    let publisher = publisher.clone();
+                    let loader = loader.clone();
+                    let copy = tree.clone();
                     let publish = move || publish_tree(&publisher, &loader, &copy);
                     if tree.len() <= MAX_INLINE_NODES {
                         publish();
@@ -742,7 +751,8 @@ async fn run_publisher<T: DeserializeOwned + Send + Sync + 'static>(
         };
         if !is_running {
             // The tree cache stopped because the client was closed.
-            return publish_error(&publisher, watcher.closed_error());
+            publish_error(&publisher, watcher.closed_error());
+            return;
         }
     }
 }

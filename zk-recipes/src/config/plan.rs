@@ -55,10 +55,18 @@ impl Op {
 
     pub(super) fn add_to(&self, multi: &mut Multi<'_>) {
         match &self.kind {
-            OpKind::Check(version) => drop(multi.check(&self.path).version(*version)),
-            OpKind::Create(data) => drop(multi.create(&self.path, data)),
-            OpKind::Set(version, data) => drop(multi.set_data(&self.path, data).version(*version)),
-            OpKind::Delete(version) => drop(multi.delete(&self.path).version(*version)),
+            OpKind::Check(version) => {
+                multi.check(&self.path).version(*version);
+            }
+            OpKind::Create(data) => {
+                multi.create(&self.path, data);
+            }
+            OpKind::Set(version, data) => {
+                multi.set_data(&self.path, data).version(*version);
+            }
+            OpKind::Delete(version) => {
+                multi.delete(&self.path).version(*version);
+            }
         }
     }
 }
@@ -138,7 +146,9 @@ pub(super) fn simulate(tree: &Tree, ops: &[Op]) -> Tree {
                 let stat = stat.unwrap_or_default();
                 tree.set(path, |name| Record::new(name, &stat, data.as_bytes()));
             }
-            OpKind::Delete(_) => drop(tree.remove(path)),
+            OpKind::Delete(_) => {
+                tree.remove(path);
+            }
         }
     }
     tree
@@ -208,11 +218,13 @@ impl Planner {
         old: Option<&Value>,
         new: &Map<String, Value>,
     ) -> Result<(), Error> {
-        let (empty, dir) = (Map::new(), entry.children.as_deref());
+        let empty = Map::new();
+        let dir = entry.children.as_deref();
         let old = old.and_then(Value::as_object).unwrap_or(&empty);
         let names: BTreeSet<_> = old.keys().chain(new.keys()).collect();
         for name in names {
-            let (path, entry) = (key_path(path, name)?, dir.and_then(|dir| dir.get(name)));
+            let path = key_path(path, name)?;
+            let entry = dir.and_then(|dir| dir.get(name));
             if entry.is_some_and(|entry| !is_key(entry)) {
                 let kind = ErrorKind::NodeKindConflict { ephemeral: true };
                 return Err(Error::new(path, kind));
@@ -289,11 +301,19 @@ fn patch_list(stored: &[Value], old: &[Value], new: &[Value]) -> Result<Vec<Valu
     if stored.len() != old.len() || !pairs.iter().all(|(stored, old)| agrees(stored, old)) {
         return Err(AmbiguousEdit);
     }
-    let (mut patched, mut has_inserted) = (Vec::new(), false);
+    let mut patched = Vec::new();
+    let mut has_inserted = false;
     for new in new {
         let unchanged = pairs.iter().position(|(_, old)| *old == new);
         has_inserted |= unchanged.is_none();
-        patched.push(unchanged.map_or(new, |index| pairs.remove(index).0).clone());
+        let element = match unchanged {
+            Some(index) => {
+                let (stored, _) = pairs.remove(index);
+                stored
+            }
+            None => new,
+        };
+        patched.push(element.clone());
     }
     // `pairs` now holds the removed elements. If one has a twin, either might have been removed.
     let has_twin = |removed: &Value| new.contains(removed);

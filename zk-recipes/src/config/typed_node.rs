@@ -264,13 +264,14 @@ impl<T, F: Format<T>> TypedNode<T, F> {
     where
         T: 'static,
     {
-        let source = (
-            with_unlimited_retry(&self.client),
-            self.path().to_owned(),
-            NodeWatch::default(),
-            None,
-        );
-        let (path, format) = (self.path().to_owned(), self.format.clone());
+        let source = Source {
+            client: with_unlimited_retry(&self.client),
+            path: self.path().to_owned(),
+            watch: NodeWatch::default(),
+            last: None,
+        };
+        let path = self.path().to_owned();
+        let format = self.format.clone();
         Changes::retrying(&self.client, source, next_data).map(move |data| {
             let value = data?.map(|data| deserialize(&format, path.as_path(), &data));
             value.transpose()
@@ -315,25 +316,50 @@ fn deserialize<T>(format: &impl Format<T>, path: ZPath<'_>, data: &[u8]) -> Resu
     })
 }
 
-/// The last field is the czxid and mzxid that were last yielded, or `Some(None)` for a missing
-/// node.
-type Source = (Client, ZPathBuf, NodeWatch, Option<Option<(Zxid, Zxid)>>);
+struct Source {
+    client: Client,
+    path: ZPathBuf,
+    watch: NodeWatch,
+    /// The revision that was last yielded.
+    last: Option<Revision>,
+}
 
-async fn next_data(
-    (client, path, mut watch, last): Source,
-) -> (Result<Option<Bytes>, Error>, Source) {
-    let changed = watch.wait(&client, path.as_path(), |node| {
-        let version = node.map(|node| (node.stat.czxid, node.stat.mzxid));
-        (last != Some(version)).then(|| (version, node.map(|node| node.data.clone())))
-    });
-    let (item, last) = match changed.await {
-        Ok((Some(new), _)) if last.flatten().is_some_and(|old| old.0 != new.0) => {
-            // Report the deletion now, and read the new node again for the next item.
-            watch = NodeWatch::default();
-            (Ok(None), Some(None))
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Revision {
+    Missing,
+    Present { czxid: Zxid, mzxid: Zxid },
+}
+
+impl Revision {
+    /// Returns whether the node was deleted and created again since `old`.
+    fn is_recreated_since(self, old: Self) -> bool {
+        match (old, self) {
+            (Self::Present { czxid: old, .. }, Self::Present { czxid: new, .. }) => old != new,
+            _ => false,
         }
-        Ok((version, data)) => (Ok(data), Some(version)),
-        Err(error) => (Err(Error::from_attempt(&path, error)), None),
+    }
+}
+
+async fn next_data(mut source: Source) -> (Result<Option<Bytes>, Error>, Source) {
+    let last = source.last;
+    let changed = source
+        .watch
+        .wait(&source.client, source.path.as_path(), |node| {
+            let revision = node.map_or(Revision::Missing, |node| Revision::Present {
+                czxid: node.stat.czxid,
+                mzxid: node.stat.mzxid,
+            });
+            (last != Some(revision)).then(|| (revision, node.map(|node| node.data.clone())))
+        });
+    let (item, last) = match changed.await {
+        Ok((new, _)) if last.is_some_and(|old| new.is_recreated_since(old)) => {
+            // Report the deletion now, and read the new node again for the next item.
+            source.watch = NodeWatch::default();
+            (Ok(None), Some(Revision::Missing))
+        }
+        Ok((revision, data)) => (Ok(data), Some(revision)),
+        Err(error) => (Err(Error::from_attempt(&source.path, error)), None),
     };
-    (item, (client, path, watch, last))
+    source.last = last;
+    (item, source)
 }

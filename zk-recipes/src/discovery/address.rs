@@ -30,9 +30,10 @@ pub(super) fn host(address: &str) -> Option<String> {
 
 /// Returns a [`host`] in the form that it takes in a URI (RFC 3986 and RFC 6874).
 pub(super) fn uri_host(host: &str) -> String {
-    match is_ipv6(host) {
-        true => format!("[{}]", host.replacen('%', "%25", 1)),
-        false => host.to_owned(),
+    if is_ipv6(host) {
+        format!("[{}]", host.replacen('%', "%25", 1))
+    } else {
+        host.to_owned()
     }
 }
 

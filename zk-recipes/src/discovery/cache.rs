@@ -174,7 +174,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
     /// The result [may be stale](crate#stale-reads), unless you call [`sync`](Self::sync) first.
     #[doc(alias = "getInstances")]
     pub fn instances(&self) -> Instances<T> {
-        self.children.snapshots_now().0
+        self.children.snapshots_now().valid
     }
 
     /// Returns an error for each node that cannot be parsed as an instance with a payload of type
@@ -183,7 +183,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
     /// The errors are sorted by node name. The cache logs a warning for each invalid node, and all
     /// other methods ignore such nodes.
     pub fn invalid_instances(&self) -> Vec<Error> {
-        self.children.snapshots_now().1.to_vec()
+        self.children.snapshots_now().invalid.to_vec()
     }
 
     /// Returns a new stream of changes to the service's instances.

@@ -89,7 +89,11 @@ struct FailureReport {
 }
 
 /// A service's key, and a serial number that tells it from other services with that key.
-type ServiceId = (String, u64);
+#[derive(Clone, Debug)]
+struct ServiceId {
+    key: String,
+    serial: u64,
+}
 
 impl<S, R> Service<R> for ServiceEndpoint<S>
 where
@@ -105,7 +109,7 @@ where
         };
         service.poll_ready(cx).map_err(|error| {
             let error = error.into();
-            tracing::warn!(instance = id.0, %error, "service failed; replacing it after a delay");
+            tracing::warn!(instance = id.key, %error, "service failed; replacing it after a delay");
             // Sending fails only if the stream has been dropped.
             let _ = failures.send(id.clone());
             error
@@ -171,7 +175,14 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
         make_service: impl FnMut(&ServiceInstance<T>) -> Option<S> + Send + 'static,
     ) -> ServiceEndpoints<S> {
         self.discover_by_key(
-            |it| (it.host(), it.port, it.ssl_port, it.uri()),
+            |instance| {
+                (
+                    instance.host(),
+                    instance.port,
+                    instance.ssl_port,
+                    instance.uri(),
+                )
+            },
             make_service,
         )
     }
@@ -185,6 +196,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
         mut key: impl FnMut(&ServiceInstance<T>) -> K + Send + 'static,
         make_service: impl FnMut(&ServiceInstance<T>) -> Option<S> + Send + 'static,
     ) -> ServiceEndpoints<S> {
+        let (failures_tx, failures_rx) = mpsc::unbounded_channel();
         let source = Source {
             subscriber: self.subscribe().without_yielding(),
             has_same_key: Box::new(move |old, new| key(old) == key(new)),
@@ -192,7 +204,8 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
             slots: HashMap::new(),
             scheduled: BTreeMap::new(),
             last_serial: 0,
-            failures: mpsc::unbounded_channel(),
+            failures_tx,
+            failures_rx,
             refusal: None,
             has_placeholder: false,
         };
@@ -222,10 +235,8 @@ struct Source<T, S> {
     /// The keys of the services to make, by due time and serial number.
     scheduled: BTreeMap<(Instant, u64), String>,
     last_serial: u64,
-    failures: (
-        mpsc::UnboundedSender<ServiceId>,
-        mpsc::UnboundedReceiver<ServiceId>,
-    ),
+    failures_tx: mpsc::UnboundedSender<ServiceId>,
+    failures_rx: mpsc::UnboundedReceiver<ServiceId>,
     refusal: Option<Error>,
     has_placeholder: bool,
 }
@@ -263,8 +274,8 @@ impl<T, S> Source<T, S> {
                     Vec::new()
                 }
             },
-            Some(id) = self.failures.1.recv() => Vec::from_iter(self.on_failure(id)),
-            () = is_due => Vec::from_iter(self.make_next_service()),
+            Some(id) = self.failures_rx.recv() => self.on_failure(id).into_iter().collect(),
+            () = is_due => self.make_next_service().into_iter().collect(),
         };
         updates.extend(self.update_placeholder());
         Ok(updates)
@@ -275,7 +286,8 @@ impl<T, S> Source<T, S> {
             Delta::Removed(old) => return self.remove(old.node.name()),
             Delta::Added(new) | Delta::Changed { new, .. } => new,
         };
-        let (key, instance) = (new.node.name(), Arc::clone(&new.value));
+        let key = new.node.name();
+        let instance = Arc::clone(&new.value);
         if let Some(slot) = self.slots.get_mut(key)
             && instance.enabled
             && (self.has_same_key)(&slot.instance, &instance)
@@ -292,7 +304,7 @@ impl<T, S> Source<T, S> {
         removal
     }
 
-    fn on_failure(&mut self, (key, serial): ServiceId) -> Option<Update<S>> {
+    fn on_failure(&mut self, ServiceId { key, serial }: ServiceId) -> Option<Update<S>> {
         self.slots.get(&key).filter(|slot| slot.serial == serial)?;
         let mut slot = self.slots.remove(&key)?;
         if slot.due.elapsed() > MAX_DELAY {
@@ -336,8 +348,11 @@ impl<T, S> Source<T, S> {
             return None;
         };
         let report = FailureReport {
-            id: (key.clone(), serial),
-            failures: self.failures.0.clone(),
+            id: ServiceId {
+                key: key.clone(),
+                serial,
+            },
+            failures: self.failures_tx.clone(),
         };
         Some(Change::Insert(key, ServiceEndpoint(Ok((service, report)))))
     }

@@ -142,13 +142,12 @@ impl<T> ServiceInstance<T> {
     /// Returns the registration time, according to the clock of the instance's host.
     #[doc(alias("getRegistrationTimeUTC", "registrationTimeUTC"))]
     pub fn registration_time(&self) -> SystemTime {
-        let (start, since) = (
-            SystemTime::UNIX_EPOCH,
-            Duration::from_millis(self.registered_ms.unsigned_abs()),
-        );
-        let time = match self.registered_ms < 0 {
-            true => start.checked_sub(since),
-            false => start.checked_add(since),
+        let start = SystemTime::UNIX_EPOCH;
+        let since = Duration::from_millis(self.registered_ms.unsigned_abs());
+        let time = if self.registered_ms < 0 {
+            start.checked_sub(since)
+        } else {
+            start.checked_add(since)
         };
         // Other clients may write timestamps that this platform's `SystemTime` cannot represent.
         time.unwrap_or(start)

@@ -44,7 +44,8 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for InstanceVisitor<T> {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
         let mut instance = ServiceInstance::empty();
         while let Some(key) = map.next_key::<String>()? {
-            let (map, key) = (&mut map, key.as_str());
+            let map = &mut map;
+            let key = key.as_str();
             match key {
                 "name" => instance.name = field(map, key, string)?.unwrap_or_default(),
                 "id" => instance.id = field(map, key, string)?.unwrap_or_default(),

@@ -74,8 +74,9 @@ impl UriSpec {
         let has_scheme = self
             .parts
             .iter()
-            .any(|it| it.variable && it.value == "scheme");
-        let (mut uri, mut parts) = (String::new(), self.parts.iter().peekable());
+            .any(|part| part.variable && part.value == "scheme");
+        let mut uri = String::new();
+        let mut parts = self.parts.iter().peekable();
         while let Some(part) = parts.next() {
             let text = match &*part.value {
                 text if !part.variable => text.to_owned(),
@@ -139,9 +140,12 @@ impl FromStr for UriSpec {
 /// Formats the spec as a template string.
 impl fmt::Display for UriSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.parts.iter().try_for_each(|part| match part.variable {
-            true => write!(f, "{{{}}}", part.value),
-            false => f.write_str(&part.value),
+        self.parts.iter().try_for_each(|part| {
+            if part.variable {
+                write!(f, "{{{}}}", part.value)
+            } else {
+                f.write_str(&part.value)
+            }
         })
     }
 }

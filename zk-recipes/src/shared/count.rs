@@ -111,7 +111,8 @@ impl SharedCount {
     fn decode(&self, data: &[u8]) -> Result<i32, Error> {
         let number = data.first_chunk().copied().map(i32::from_be_bytes);
         number.ok_or_else(|| {
-            let (bytes, needed) = (data.len(), size_of::<i32>());
+            let bytes = data.len();
+            let needed = size_of::<i32>();
             let kind = ErrorKind::Value(ValueError::InvalidCounter { bytes, needed });
             Error::new(self.path().as_str(), kind)
         })
@@ -167,8 +168,8 @@ impl SharedCount {
     #[doc(alias = "SharedCountListener")]
     #[doc(alias = "addListener")]
     pub fn changes(&self) -> Changes<Result<i32, Error>> {
-        let (count, values) = (self.clone(), self.value.changes());
-        values.map(move |data| count.decode(&data?))
+        let count = self.clone();
+        self.value.changes().map(move |data| count.decode(&data?))
     }
 
     /// Waits until the count differs from `last`, and returns the new count.

@@ -169,7 +169,8 @@ impl SharedValue {
     pub fn set(&self, data: impl IntoData) -> Operation<'_, ()> {
         let data = data.into_data();
         Operation::write(&self.inner.user_client, self.path().as_str(), async {
-            let (client, data) = (&self.inner.client, check_size(self.path(), data)?);
+            let client = &self.inner.client;
+            let data = check_size(self.path(), data)?;
             loop {
                 match client.set_data(self.path(), data.clone()).send().await {
                     Ok(_) => return Ok(()),

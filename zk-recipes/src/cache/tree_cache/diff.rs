@@ -20,8 +20,16 @@ pub(crate) type NodeChange = (Option<CachedNode>, Option<CachedNode>);
 #[derive(Debug, Default)]
 pub(crate) struct TreeDiff {
     found: Vec<NodeChange>,
-    /// The path prefix and the old and new children of the nodes that are still being compared.
-    pending: Vec<(Arc<str>, Cursor, Cursor)>,
+    /// The nodes that are still being compared.
+    pending: Vec<PendingNode>,
+}
+
+/// The path prefix and the old and new children of a node.
+#[derive(Debug)]
+struct PendingNode {
+    prefix: Arc<str>,
+    before: Cursor,
+    after: Cursor,
 }
 
 impl TreeDiff {
@@ -33,7 +41,8 @@ impl TreeDiff {
 
     /// Returns the deletions with children before their parents, then the rest in zxid order.
     pub(crate) async fn into_ordered(self) -> impl Iterator<Item = NodeChange> + Send {
-        let (mut deleted, mut upserted) = (Vec::new(), BTreeMap::new());
+        let mut deleted = Vec::new();
+        let mut upserted = BTreeMap::new();
         for (index, change) in self.enumerate() {
             let zxid = match &change {
                 (_, None) => None,
@@ -42,7 +51,9 @@ impl TreeDiff {
             };
             match zxid {
                 // A parent and its child can share a zxid.
-                Some(zxid) => drop(upserted.insert((zxid, index), change)),
+                Some(zxid) => {
+                    upserted.insert((zxid, index), change);
+                }
                 None => deleted.push(change),
             }
             coop::consume_budget().await;
@@ -56,11 +67,13 @@ impl TreeDiff {
         if let Some((old, new)) = before.zip(after) {
             has_changed = !old.record.ptr_eq(&new.record);
             if has_changed {
-                let (old, new) = (old.record.stat(), new.record.stat());
+                let old = old.record.stat();
+                let new = new.record.stat();
                 if old.czxid != new.czxid {
                     // The node was recreated, so its old and new children are unrelated too.
                     self.compare(prefix, None, after);
-                    return self.compare(prefix, before, None);
+                    self.compare(prefix, before, None);
+                    return;
                 }
                 has_changed = old.mzxid != new.mzxid;
             }
@@ -69,13 +82,17 @@ impl TreeDiff {
             let node = |entry: &Entry| CachedNode::new(prefix, &entry.record);
             self.found.push((before.map(node), after.map(node)));
         }
-        let [before, after] = [before, after].map(|entry| entry?.children.as_ref());
+        let before = before.and_then(|entry| entry.children.as_ref());
+        let after = after.and_then(|entry| entry.children.as_ref());
         if let Some(dir) = before.or(after)
             && before.map(Arc::as_ptr) != after.map(Arc::as_ptr)
         {
             let cursor = |dir: Option<&Arc<Dir>>| Cursor::new(dir.cloned());
-            self.pending
-                .push((Arc::clone(&dir.prefix), cursor(before), cursor(after)));
+            self.pending.push(PendingNode {
+                prefix: Arc::clone(&dir.prefix),
+                before: cursor(before),
+                after: cursor(after),
+            });
         }
     }
 }
@@ -85,9 +102,14 @@ impl Iterator for TreeDiff {
 
     fn next(&mut self) -> Option<NodeChange> {
         while self.found.is_empty() {
-            let (prefix, mut before, mut after) = self.pending.pop()?;
+            let PendingNode {
+                prefix,
+                mut before,
+                mut after,
+            } = self.pending.pop()?;
             before.skip_shared(&mut after);
-            let (old, new) = (before.peek(), after.peek());
+            let old = before.peek();
+            let new = after.peek();
             let order = match (old, new) {
                 (None, None) => continue,
                 (Some(_), None) => Ordering::Less,
@@ -100,7 +122,11 @@ impl Iterator for TreeDiff {
             self.compare(&prefix, old, new);
             before.advance_if(order.is_le());
             after.advance_if(order.is_ge());
-            self.pending.push((prefix, before, after));
+            self.pending.push(PendingNode {
+                prefix,
+                before,
+                after,
+            });
         }
         self.found.pop()
     }

@@ -119,7 +119,9 @@ struct CacheStatus {
 
 impl CacheStatus {
     fn mark_stale(&mut self) {
-        self.stale_count += u64::from(self.is_live);
+        if self.is_live {
+            self.stale_count += 1;
+        }
         self.is_live = false;
     }
 }

@@ -47,6 +47,8 @@ const MAX_BYTES_IN_FLIGHT: u64 = 1 << 20;
 const MAX_BATCH_BYTES: u64 = 128 << 10;
 /// The expected size of one name in a listing.
 const NAME_BYTES: u64 = 64;
+/// The number of further reads in flight that the slow start allows for each node that was read.
+const SLOW_START_READS: u64 = 2;
 
 const SCAN_ROUND: u64 = 0;
 
@@ -115,11 +117,17 @@ pub(crate) struct ReadPlanner {
 /// The number and total size of the nodes read so far, by depth. Directories are usually empty, so
 /// one depth says nothing about the next.
 #[derive(Debug, Default)]
-struct SizeEstimates(BTreeMap<usize, (u64, u64)>);
+struct SizeEstimates(BTreeMap<usize, Totals>);
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Totals {
+    count: u64,
+    bytes: u64,
+}
 
 impl SizeEstimates {
     fn record(&mut self, path: &str, stat: &Stat) {
-        let (count, bytes) = self.0.entry(path.matches('/').count()).or_default();
+        let Totals { count, bytes } = self.0.entry(path.matches('/').count()).or_default();
         *count += 1;
         *bytes += u64::try_from(stat.data_length).unwrap_or_default();
     }
@@ -128,8 +136,8 @@ impl SizeEstimates {
     /// flight, and two more for each node that has been read.
     fn expected_bytes(&self, path: &str) -> u64 {
         let seen = self.0.get(&path.matches('/').count());
-        let (count, bytes) = seen.copied().unwrap_or_default();
-        (2 * bytes + MAX_BYTES_IN_FLIGHT) / (2 * count + 1)
+        let Totals { count, bytes } = seen.copied().unwrap_or_default();
+        (SLOW_START_READS * bytes + MAX_BYTES_IN_FLIGHT) / (SLOW_START_READS * count + 1)
     }
 }
 
@@ -152,10 +160,11 @@ struct Listing {
 
 impl Listing {
     fn next_path(&mut self) -> Option<String> {
-        let listed = self.listed.peek().map(|name| name.0.as_str());
+        let listed = self.listed.peek().map(|Reverse(name)| name.as_str());
         let cached = self.cached.peek().map(|entry| entry.record.name());
         let name = listed.into_iter().chain(cached).min()?;
-        let (is_listed, is_cached) = (listed == Some(name), cached == Some(name));
+        let is_listed = listed == Some(name);
+        let is_cached = cached == Some(name);
         let path = child_path(&self.parent, name);
         if is_listed {
             self.listed.pop();
@@ -241,9 +250,11 @@ impl ReadPlanner {
     /// Pass the mark to `has_reached` to check whether the tree reflects every change made before
     /// this call.
     pub(crate) fn mark(&mut self) -> u64 {
-        let requests = self.in_flight.iter();
-        let request = requests.filter(|request| matches!(request, InFlight::Sync(_)));
-        let round = self.round + (request.count() + self.unsent_marks.len()) as u64;
+        let syncs = self
+            .in_flight
+            .iter()
+            .filter(|request| matches!(request, InFlight::Sync(_)));
+        let round = self.round + (syncs.count() + self.unsent_marks.len()) as u64;
         *self.outstanding.entry(round).or_default() += 1;
         self.unsent_marks.push_back(round);
         round
@@ -341,7 +352,8 @@ impl ReadPlanner {
             self.in_flight.push_back(InFlight::Sync(mark));
             return Some(ReadRequest::Sync);
         }
-        let (mut reads, mut batch_bytes) = (Vec::new(), 0);
+        let mut reads = Vec::new();
+        let mut batch_bytes = 0;
         while reads.len() < self.batch_size
             && batch_bytes < MAX_BATCH_BYTES
             && let Some((read, round)) = self.dequeue()
@@ -391,7 +403,8 @@ impl ReadPlanner {
         match event.kind {
             EventKind::Deleted if !is_kept => {
                 if let Some(read) = self.in_flight_read(path) {
-                    (read.is_deleted, read.written) = (true, None);
+                    read.is_deleted = true;
+                    read.written = None;
                 }
                 return tree.remove(path);
             }
@@ -504,7 +517,13 @@ mod tests {
     fn curator_153_load_completes_if_child_is_deleted_before_it_is_read() {
         let mut tree = Tree::new(ZPath::new("/top").unwrap());
         let mut planner = ReadPlanner::new(usize::MAX, false, 10);
-        planner.sizes.0.insert(2, (1_000, 0));
+        planner.sizes.0.insert(
+            2,
+            Totals {
+                count: 1_000,
+                bytes: 0,
+            },
+        );
         planner.rescan(&tree);
         let node = |num_children| {
             let stat = Stat {

@@ -9,6 +9,9 @@ use std::sync::Arc;
 
 use zk_client::{SessionId, Stat, Zxid};
 
+/// The size of the mask of stored `Stat` fields.
+const MASK_BYTES: usize = size_of::<u16>();
+
 /// A node's name, metadata and data, encoded in a single allocation.
 ///
 /// The encoding consists of these parts, in order:
@@ -27,7 +30,7 @@ impl Record {
         put_varint(&mut bytes, name.len() as u64);
         bytes.extend_from_slice(name.as_bytes());
         let mask_offset = bytes.len();
-        bytes.extend_from_slice(&[0; 2]);
+        bytes.extend_from_slice(&[0; MASK_BYTES]);
         let mut mask = 0_u16;
         let defaults = default_fields(stat.czxid.0, stat.ctime, data.len());
         for (index, (value, default)) in stat_to_fields(stat).into_iter().zip(defaults).enumerate()
@@ -37,7 +40,7 @@ impl Record {
                 put_varint(&mut bytes, value.cast_unsigned());
             }
         }
-        bytes[mask_offset..mask_offset + 2].copy_from_slice(&mask.to_le_bytes());
+        bytes[mask_offset..mask_offset + MASK_BYTES].copy_from_slice(&mask.to_le_bytes());
         bytes.extend_from_slice(data);
         Self(bytes.into())
     }
@@ -48,11 +51,13 @@ impl Record {
     }
 
     pub(crate) fn stat(&self) -> Stat {
-        self.decode().0
+        let (stat, _) = self.decode();
+        stat
     }
 
     pub(crate) fn data(&self) -> &[u8] {
-        self.decode().1
+        let (_, data) = self.decode();
+        data
     }
 
     /// Returns `true` if both records share the same allocation.
@@ -69,7 +74,7 @@ impl Record {
 
     fn decode(&self) -> (Stat, &[u8]) {
         let (_, rest) = self.split_name();
-        let (mask, mut rest) = rest.split_at(2);
+        let (mask, mut rest) = rest.split_at(MASK_BYTES);
         let mask = u16::from_le_bytes([mask[0], mask[1]]);
         let mut fields = [None; STAT_FIELDS];
         for (index, value) in fields.iter_mut().enumerate() {

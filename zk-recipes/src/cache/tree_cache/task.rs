@@ -243,8 +243,9 @@ impl CacheTask {
                 return Ok(());
             };
             let event = event.ok_or(AttemptError::Closed)??;
-            self.deletion_count +=
-                u64::from(matches!(event.kind, EventKind::Deleted | EventKind::Gap));
+            if matches!(event.kind, EventKind::Deleted | EventKind::Gap) {
+                self.deletion_count += 1;
+            }
             match event.kind {
                 // Restarting the scan at each overflow could keep it from ever finishing.
                 EventKind::Gap if self.planner.is_scanning() && self.has_stayed_connected() => {
@@ -265,7 +266,8 @@ impl CacheTask {
     /// Sends all requests that the planner has scheduled, up to its in-flight limit.
     fn send_reads(&mut self, cx: &mut Context<'_>) {
         while let Some(request) = self.next_request() {
-            let (client, scope) = (self.client.clone(), self.scope.clone());
+            let client = self.client.clone();
+            let scope = self.scope.clone();
             let mut read = maybe_done(match request {
                 ReadRequest::Reads(reads) => read_all(client, scope, reads).boxed(),
                 ReadRequest::Sync => sync(client, self.connection.clone(), scope).boxed(),
@@ -285,8 +287,9 @@ impl CacheTask {
             if let Found::Denied(error) = found
                 && self.denied.len() < MAX_DENIED_NODES
             {
-                self.denied
-                    .extend(error.path().and_then(|path| ZPathBuf::new(path).ok()));
+                if let Some(path) = error.path().and_then(|path| ZPathBuf::new(path).ok()) {
+                    self.denied.insert(path);
+                }
                 if !std::mem::replace(&mut self.has_reported_denial, true) {
                     let context = "omitting nodes from a cache until their ACLs allow reading";
                     self.client.report_background_error(context, error.clone());
@@ -303,9 +306,11 @@ impl CacheTask {
         self.status.send_if_modified(|status| {
             status.deletion_count = self.deletion_count;
             let should_notify = has_changed || status.is_live != is_live;
-            match is_live {
-                true => (status.is_live, status.error) = (true, None),
-                false => status.mark_stale(),
+            if is_live {
+                status.is_live = true;
+                status.error = None;
+            } else {
+                status.mark_stale();
             }
             should_notify
         });
@@ -408,11 +413,13 @@ async fn read_all(client: Client, scope: CacheScope, reads: Vec<Read>) -> ReadRe
         return Ok(vec![skip_unreadable(&client, &scope, read.path(), found)?]);
     }
     let mut batch = client.multi_read();
-    let handles = reads.iter().map(|read| match read {
-        Read::Node(path) => Either::Left(batch.get_data(path)),
-        Read::Children(path) => Either::Right(batch.get_children(path)),
-    });
-    let handles: Vec<_> = handles.collect();
+    let handles: Vec<_> = reads
+        .iter()
+        .map(|read| match read {
+            Read::Node(path) => Either::Left(batch.get_data(path)),
+            Read::Children(path) => Either::Right(batch.get_children(path)),
+        })
+        .collect();
     let results = batch.commit().await?;
     let found = reads.iter().zip(handles).map(|(read, handle)| {
         let found = match handle {

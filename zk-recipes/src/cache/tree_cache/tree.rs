@@ -18,6 +18,8 @@ use super::record::Record;
 /// Each write copies one chunk and the list of chunks. This value balances the cost of the two
 /// copies for a node with 100,000 children.
 const MAX_CHUNK_ENTRIES: usize = 256;
+/// A chunk that shrinks below this size is merged with a neighbor, if both fit in half a chunk.
+const MIN_CHUNK_ENTRIES: usize = MAX_CHUNK_ENTRIES / 4;
 
 /// A node and its subtree.
 #[derive(Clone, Debug)]
@@ -95,12 +97,14 @@ impl Tree {
 
     /// Returns the path prefix and entry of the node at `path`.
     pub(crate) fn find(&self, path: &str) -> Option<(&Arc<str>, &Entry)> {
-        let mut found = (&self.prefix, self.root.as_ref()?);
+        let mut prefix = &self.prefix;
+        let mut entry = self.root.as_ref()?;
         for name in self.components(path)? {
-            let dir = found.1.children.as_ref()?;
-            found = (&dir.prefix, dir.get(name)?);
+            let dir = entry.children.as_ref()?;
+            prefix = &dir.prefix;
+            entry = dir.get(name)?;
         }
-        Some(found)
+        Some((prefix, entry))
     }
 
     fn get_mut(&mut self, path: &str) -> Option<&mut Entry> {
@@ -126,7 +130,8 @@ impl Tree {
                 return;
             }
             self.remove(path);
-            return self.add(path, record);
+            self.add(path, record);
+            return;
         }
         let name = path.rsplit_once('/').map_or("", |(_, name)| name);
         self.add(path, make(name));
@@ -270,7 +275,7 @@ impl Dir {
         let removed = chunk.remove(index);
         if chunk.is_empty() {
             self.chunks.remove(chunk_index);
-        } else if chunk.len() < MAX_CHUNK_ENTRIES / 4 {
+        } else if chunk.len() < MIN_CHUNK_ENTRIES {
             self.merge_chunks(chunk_index);
         }
         Some(removed)
@@ -318,19 +323,24 @@ impl Cursor {
     }
 
     pub(super) fn advance_if(&mut self, advance: bool) {
-        self.offset += usize::from(advance);
+        if advance {
+            self.offset += 1;
+        }
         if self.chunk().is_some_and(|chunk| chunk.len() == self.offset) {
-            (self.chunk, self.offset) = (self.chunk + 1, 0);
+            self.chunk += 1;
+            self.offset = 0;
         }
     }
 
     /// Advances both cursors past any chunks that the snapshots share.
     pub(super) fn skip_shared(&mut self, other: &mut Self) {
         while let Some((chunk, other_chunk)) = self.chunk().zip(other.chunk())
-            && (self.offset, other.offset) == (0, 0)
+            && self.offset == 0
+            && other.offset == 0
             && Arc::ptr_eq(chunk, other_chunk)
         {
-            (self.chunk, other.chunk) = (self.chunk + 1, other.chunk + 1);
+            self.chunk += 1;
+            other.chunk += 1;
         }
     }
 }
@@ -356,7 +366,7 @@ fn descendants<'t>(entry: &'t Entry) -> impl Iterator<Item = (&'t Arc<str>, &'t 
         Some((&dir.prefix, dir.entries()))
     };
     // The children that have not been visited yet, at each depth.
-    let mut levels = Vec::from_iter(children(entry));
+    let mut levels: Vec<_> = children(entry).into_iter().collect();
     std::iter::from_fn(move || {
         loop {
             let (prefix, mut entries) = levels.pop()?;

@@ -210,7 +210,8 @@ impl ManagedNodeWatcher {
     ///
     /// Cancel safe.
     pub(crate) async fn next_state(&self, last: Option<&NodeState>) -> NodeState {
-        let (mut status, mut connection) = (self.status.clone(), self.connection.clone());
+        let mut status = self.status.clone();
+        let mut connection = self.connection.clone();
         loop {
             status.mark_unchanged();
             connection.mark_seen();

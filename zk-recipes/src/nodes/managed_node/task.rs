@@ -25,6 +25,11 @@ use crate::znode::{ANY_VERSION, MAX_DATA_BYTES};
 
 /// The name of the child node that is written periodically to keep a TTL node from expiring.
 const TOUCH_CHILD_NAME: &str = "touch";
+/// How often a TTL node is refreshed within its TTL. Twice leaves half of the TTL to recover from a
+/// connection loss.
+const TOUCHES_PER_TTL: u32 = 2;
+/// The index of the write, after the delete and the create, in the multi that replaces a node.
+const BUMP_OP_INDEX: usize = 2;
 
 /// The latest data that the caller has set for the node. `generation` is incremented on every
 /// `set_data` call.
@@ -376,7 +381,7 @@ impl NodeTask {
             }
             match multi.commit().await {
                 // The node's own ACL or schema forbids writes.
-                Err(failed) if failed.failed_index() == Some(2) => bump = false,
+                Err(failed) if failed.failed_index() == Some(BUMP_OP_INDEX) => bump = false,
                 replaced => break replaced,
             }
         };
@@ -395,7 +400,8 @@ impl NodeTask {
         self.ownership.confirm(session);
         self.written = Some((czxid, desired.generation));
         self.last_data = desired.data;
-        (self.czxid, self.last_write) = (Some(czxid), Some(Write { czxid, version: 0 }));
+        self.czxid = Some(czxid);
+        self.last_write = Some(Write { czxid, version: 0 });
         self.complete_writes(desired.generation, &Ok(()));
     }
 
@@ -407,7 +413,8 @@ impl NodeTask {
         found: &Stat,
         mut changed: OneshotWatch,
     ) -> Result<(), AttemptError> {
-        let (czxid, mut version) = (found.czxid, found.version);
+        let czxid = found.czxid;
+        let mut version = found.version;
         loop {
             let desired = self.desired_data();
             if self.written != Some((czxid, desired.generation)) {
@@ -419,7 +426,8 @@ impl NodeTask {
                     // The node was replaced by one with the same version.
                     Ok(stat) if stat.czxid != czxid => return Ok(()),
                     Ok(stat) => {
-                        (version, self.last_write) = (stat.version, Some(Write::from(&stat)));
+                        version = stat.version;
+                        self.last_write = Some(Write::from(&stat));
                         self.last_data = desired.data;
                         Ok(())
                     }
@@ -467,7 +475,9 @@ impl NodeTask {
     /// The node is refreshed only after half of the TTL has elapsed. This leaves the remaining half
     /// to recover from a connection loss.
     async fn touch(&mut self, client: &Client, ttl: Duration) -> Result<Instant, AttemptError> {
-        if let Some(next) = self.last_touch.map(|last_touch| last_touch + ttl / 2)
+        if let Some(next) = self
+            .last_touch
+            .map(|last_touch| last_touch + ttl / TOUCHES_PER_TTL)
             && next > Instant::now()
         {
             return Ok(next);
@@ -483,7 +493,7 @@ impl NodeTask {
             Err(error) => return Err(error.into()),
         }
         self.last_touch = Some(now);
-        Ok(now + ttl / 2)
+        Ok(now + ttl / TOUCHES_PER_TTL)
     }
 
     /// Deletes the node if its [`NodeKind`] requires cleanup.
@@ -499,9 +509,10 @@ impl NodeTask {
                 if self.last_write.is_none() && self.unconfirmed.is_none() {
                     return Ok(());
                 }
-                let client = match is_closed {
-                    true => self.client.clone(),
-                    false => self.user_client.clone(),
+                let client = if is_closed {
+                    self.client.clone()
+                } else {
+                    self.user_client.clone()
                 };
                 self.delete_if_last_writer(&client).await
             }
