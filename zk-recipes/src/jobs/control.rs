@@ -92,7 +92,8 @@ impl JobControl {
     /// If the operation is dropped, it may still take effect.
     pub fn create_paused(&self) -> Operation<'_, ()> {
         Operation::staged_write(&self.client, self.paths.root.as_str(), async |flag| {
-            let (client, paths) = (with_unlimited_retry(&self.client), &self.paths);
+            let client = with_unlimited_retry(&self.client);
+            let paths = &self.paths;
             check_unused(
                 &client,
                 paths.root.as_path(),
@@ -162,7 +163,8 @@ impl JobControl {
 
     async fn update(&self, kind: RequestKind, flag: WriteFlag) -> Result<usize, Error> {
         let refusal = |error| Error::new(self.paths.root.as_str(), ErrorKind::Job(error));
-        let (client, path) = (with_unlimited_retry(&self.client), &self.paths.control);
+        let client = with_unlimited_retry(&self.client);
+        let path = &self.paths.control;
         // Resending a trigger after a lost reply could cause a second run.
         let markers = CommitMarkers::new(client.clone(), self.paths.root.clone());
         let mut backoff = ConflictBackoff::new();

@@ -226,8 +226,10 @@ impl JobBuilder {
 
     fn start_job(self, job: Job<Run>) -> Result<ScheduledJob, Error> {
         let replica = self.into_replica()?;
-        let (client, path) = (replica.client.clone(), replica.paths.root.clone());
-        let (shutdown, run) = (replica.shutdown.clone(), replica.run(job, Instant::now()));
+        let client = replica.client.clone();
+        let path = replica.paths.root.clone();
+        let shutdown = replica.shutdown.clone();
+        let run = replica.run(job, Instant::now());
         let task = RecipeTask::spawn(client, path, shutdown, run);
         Ok(ScheduledJob { task })
     }
@@ -257,8 +259,11 @@ impl JobBuilder {
         self.check()
             .map_err(|reason| Error::new(&self.path, ErrorKind::InvalidArgument(reason)))?;
         let mutex = InterProcessMutex::builder(&self.client, &paths.lock);
-        let (min, max) = (DEFAULT_MIN_RETRY_DELAY, DEFAULT_MAX_RETRY_DELAY);
-        let backoff = BoundedExponentialBackoff::new(min, max, u32::MAX);
+        let backoff = BoundedExponentialBackoff::new(
+            DEFAULT_MIN_RETRY_DELAY,
+            DEFAULT_MAX_RETRY_DELAY,
+            u32::MAX,
+        );
         let cache = |path| CuratorCache::builder(&self.client, path);
         Ok(Replica {
             state: cache(&paths.state).single_node().start()?,

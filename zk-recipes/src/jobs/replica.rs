@@ -66,16 +66,28 @@ struct Turns {
 
 /// A reading of the ensemble's clock.
 #[derive(Clone, Copy)]
-struct Reading(Timestamp, Instant);
+struct Reading {
+    time: Timestamp,
+    taken_at: Instant,
+}
 
 impl Reading {
     fn now(self) -> Timestamp {
-        add(self.0, self.1.elapsed())
+        add(self.time, self.taken_at.elapsed())
     }
 }
 
-/// The ensemble's clock, and when the next turn is needed. `None` means at once.
-type Idle = Option<(Reading, Timestamp)>;
+/// When the next turn is needed.
+enum NextTurn {
+    Now,
+    /// At `time` on the ensemble's `clock`.
+    At {
+        clock: Reading,
+        time: Timestamp,
+    },
+    /// After a backoff, because this turn failed.
+    After(Duration),
+}
 
 impl Replica {
     /// Takes turns until the replica is shut down, the client is closed or the server turns out to
@@ -94,7 +106,8 @@ impl Replica {
             has_seen_status: false,
             registration: Some(self.register()?),
         };
-        let (mut states, mut backoff) = (self.client.state_changes(), Backoff::new());
+        let mut states = self.client.state_changes();
+        let mut backoff = Backoff::new();
         let caches = [&self.state, &self.control, &self.replicas];
         let mut changes = select_all(caches.map(CuratorCache::changes));
         loop {
@@ -108,18 +121,18 @@ impl Replica {
                 Err(error) => {
                     turns.registration.take_if(|_| !error.is_transient());
                     self.report("failed to schedule a job; retrying after a delay", error);
-                    Err(backoff.next_delay())
+                    NextTurn::After(backoff.next_delay())
                 }
-                Ok(idle) => {
+                Ok(next) => {
                     backoff.reset();
-                    Ok(idle)
+                    next
                 }
             };
             let wait = async {
                 match next {
-                    Ok(Some((clock, until))) => self.idle(clock, until, &mut changes).await,
-                    Ok(None) => {}
-                    Err(delay) => sleep(delay).await,
+                    NextTurn::At { clock, time } => self.idle(clock, time, &mut changes).await,
+                    NextTurn::Now => {}
+                    NextTurn::After(delay) => sleep(delay).await,
                 }
             };
             tokio::select! {
@@ -135,7 +148,10 @@ impl Replica {
     async fn idle(&self, clock: Reading, mut until: Timestamp, mut changes: impl Stream + Unpin) {
         while let Ok(Some(_)) = timeout(between(clock.now(), until), changes.next()).await {
             let now = clock.now();
-            match self.cached().map(|it| self.rules.step(&it, now, now)) {
+            match self
+                .cached()
+                .map(|stored| self.rules.step(&stored, now, now))
+            {
                 Some(Step::Wait(time)) => until = time,
                 _ => return,
             }
@@ -154,7 +170,7 @@ impl Replica {
                 status.paused_since.is_none().then_some(status)
             });
             let due = status.as_ref().and_then(JobStatus::due);
-            failed.set(status.map_or(0, |it| it.failed_periods.into()));
+            failed.set(status.map_or(0, |status| status.failed_periods.into()));
             overdue.set(between(due.unwrap_or(now), now).as_secs());
         }
     }
@@ -166,7 +182,7 @@ impl Replica {
     }
 
     /// Runs at most one period.
-    async fn take_turn(&self, turns: &mut Turns, job: Job<Run>) -> Result<Idle, Error> {
+    async fn take_turn(&self, turns: &mut Turns, job: Job<Run>) -> Result<NextTurn, Error> {
         let acquire = async {
             if !turns.has_seen_status {
                 self.state.wait_live().await?;
@@ -175,7 +191,7 @@ impl Replica {
             self.mutex.acquire().await
         };
         let Some(guard) = self.shutdown.run_until_cancelled(acquire).await else {
-            return Ok(None);
+            return Ok(NextTurn::Now);
         };
         let guard = guard?;
         let limit = self.grace_period.saturating_add(RECORD_TIMEOUT);
@@ -183,10 +199,10 @@ impl Replica {
             biased;
             result = self.advance(&guard, turns, job) => result,
             // The next holder records the end of the run.
-            () = self.after_shutdown(limit) => Ok(None),
+            () = self.after_shutdown(limit) => Ok(NextTurn::Now),
         };
         let released = guard.release().await;
-        result.and_then(|idle| released.map(|()| idle))
+        result.and_then(|next| released.map(|()| next))
     }
 
     async fn advance(
@@ -194,8 +210,11 @@ impl Replica {
         guard: &Guard,
         turns: &mut Turns,
         job: Job<Run>,
-    ) -> Result<Idle, Error> {
-        let clock = Reading(self.read_time(guard).await?, Instant::now());
+    ) -> Result<NextTurn, Error> {
+        let clock = Reading {
+            time: self.read_time(guard).await?,
+            taken_at: Instant::now(),
+        };
         let registration = match &turns.registration {
             Some(registration) => registration,
             None => turns.registration.insert(self.register()?),
@@ -217,7 +236,7 @@ impl Replica {
                 }
                 Step::Wait(until) => {
                     turns.has_seen_status = true;
-                    return Ok(Some((clock, until)));
+                    return Ok(NextTurn::At { clock, time: until });
                 }
                 Step::InFuture(ahead) => {
                     return Err(self.error(ErrorKind::Job(JobError::StatusInFuture { ahead })));
@@ -246,7 +265,7 @@ impl Replica {
             }
             stored.status = Some(status);
         }
-        Ok(None)
+        Ok(NextTurn::Now)
     }
 
     /// Logs the periods that a change of the status, other than a start, has given up on.
@@ -277,7 +296,8 @@ impl Replica {
         // The stamp is up to a round trip old. That can delay a run, but must not count as skew.
         let stamp = Timestamp::from_millisecond(stat.mtime).unwrap_or(Timestamp::MAX);
         let ahead = between(stamp, local).saturating_sub(sent.elapsed());
-        let (skew, limit) = (ahead.max(between(local, stamp)), self.max_clock_skew);
+        let skew = ahead.max(between(local, stamp));
+        let limit = self.max_clock_skew;
         if skew > limit {
             return Err(self.error(ErrorKind::Job(JobError::ClockSkew { skew, limit })));
         }
@@ -324,7 +344,7 @@ impl Replica {
             // Foreign nodes are ignored.
             replicas: nodes
                 .iter()
-                .flat_map(|it| decode(path, it.data()))
+                .flat_map(|node| decode(path, node.data()))
                 .collect(),
         }
     }
@@ -343,16 +363,22 @@ impl Replica {
         version: Option<i32>,
         control: Option<i32>,
     ) -> Result<Option<i32>, Error> {
-        let (path, data) = (&self.paths.state, encode(status));
+        let path = &self.paths.state;
+        let data = encode(status);
         let mut may_be_saved = false;
         loop {
             let mut multi = guard.fenced_multi();
             match version {
-                Some(version) => _ = multi.set_data(path, data.clone()).version(version),
-                None => _ = multi.create(path, data.clone()),
+                Some(version) => {
+                    multi.set_data(path, data.clone()).version(version);
+                }
+                None => {
+                    multi.create(path, data.clone());
+                }
             }
             // This comes last, so it fails only if an earlier attempt has not saved the status.
-            let check = control.map(|it| multi.check(&self.paths.control).version(it).handle());
+            let check =
+                control.map(|version| multi.check(&self.paths.control).version(version).handle());
             let mut error = match multi.commit().await {
                 Ok(_) => return Ok(Some(version.map_or(0, |version| version.wrapping_add(1)))),
                 Err(error) if check.is_some_and(|check| error.is_caused_by(check)) => {
@@ -389,8 +415,10 @@ impl Replica {
         now: Timestamp,
         job: Job<Run>,
     ) -> RunOutcome {
-        let (path, scheduled) = (self.paths.root.as_path(), period.scheduled);
-        let (token, delay) = (guard.fencing_token(), between(scheduled, now));
+        let path = self.paths.root.as_path();
+        let scheduled = period.scheduled;
+        let token = guard.fencing_token();
+        let delay = between(scheduled, now);
         let activity = telemetry::jobs::run(path, scheduled, period.attempt, token.get(), delay);
         if period.covers_from < scheduled && period.attempt == 1 {
             tracing::warn!(%path, from = %period.covers_from, %scheduled, "merging missed periods");
@@ -410,7 +438,8 @@ impl Replica {
             cancellation: cancellation.clone(),
         };
         let mut task = guard.spawn(job.call(run).instrument(activity.span()));
-        let (limit, mut has_timed_out) = (self.run_timeout.unwrap_or(Duration::MAX), false);
+        let limit = self.run_timeout.unwrap_or(Duration::MAX);
+        let mut has_timed_out = false;
         let stop = async {
             has_timed_out = timeout(limit, self.shutdown.cancelled()).await.is_err();
             cancellation.cancel();

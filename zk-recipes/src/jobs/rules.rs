@@ -33,6 +33,8 @@ const MAX_STATUS_AHEAD: Duration = Duration::from_secs(300);
 /// How long a replica leaves a run to the preferred one. Twice this is well below the minimum of
 /// `SkipAfter`.
 const HEAD_START: Duration = Duration::from_millis(250);
+/// Limits the head start to one part in this many of the time until the following period.
+const HEAD_START_DIVISOR: u32 = 4;
 const RETRY_HEAD_START: Duration = Duration::from_secs(1);
 /// Keeps a run that always loses its lock from being repeated in a tight loop.
 const INTERRUPTED_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -83,6 +85,20 @@ pub(super) enum Step {
     InFuture(Duration),
 }
 
+/// The run that a replica should start now, or else when to decide again.
+enum NextRun {
+    Due(Period),
+    NotBefore(Timestamp),
+}
+
+/// A replica's claim to a run. The lowest rank is preferred.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    /// How recently a run failed under the replica's id, and in its process.
+    last_failure: (Option<usize>, Option<usize>),
+    hash: u64,
+}
+
 /// The period that a run is for.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Period {
@@ -109,7 +125,9 @@ pub(super) fn accept(
 ) -> Result<usize, JobError> {
     let mut periods = 0;
     match request.kind {
-        RequestKind::Pause => _ = control.paused_since.get_or_insert(request.time),
+        RequestKind::Pause => {
+            control.paused_since.get_or_insert(request.time);
+        }
         RequestKind::Resume(_) if control.paused_since.is_none() => {
             return Err(JobError::NotPaused);
         }
@@ -126,7 +144,7 @@ pub(super) fn accept(
         RequestKind::Trigger if status.is_none() => return Err(JobError::NotStarted),
         RequestKind::Trigger | RequestKind::Skip => {}
     }
-    control.requests.retain(|it| it.kind != request.kind);
+    control.requests.retain(|other| other.kind != request.kind);
     control.requests.push(request);
     Ok(periods)
 }
@@ -155,13 +173,15 @@ impl Rules {
         });
         let ahead = between(now, status.updated);
         if ahead > MAX_STATUS_AHEAD {
-            let (mut requests, progress) = (stored.control.requests.iter(), &mut status.progress);
-            if !requests
-                .any(|it| it.kind == RequestKind::Skip && !progress.applied.contains(&it.zxid))
-            {
+            let progress = &mut status.progress;
+            let is_skip_requested = stored.control.requests.iter().any(|request| {
+                request.kind == RequestKind::Skip && !progress.applied.contains(&request.zxid)
+            });
+            if !is_skip_requested {
                 return Step::InFuture(ahead);
             }
-            (progress.watermark, progress.run_all_until) = (now, None);
+            progress.watermark = now;
+            progress.run_all_until = None;
             progress.cursors.clear();
             progress.retired.clear();
             progress.inherited.clear();
@@ -192,8 +212,8 @@ impl Rules {
             return Step::Save(status);
         }
         match self.next_run(&status, &stored.replicas, now) {
-            Ok(period) => Step::Start(status, period),
-            Err(until) => Step::Wait(until),
+            NextRun::Due(period) => Step::Start(status, period),
+            NextRun::NotBefore(until) => Step::Wait(until),
         }
     }
 
@@ -204,9 +224,9 @@ impl Rules {
             status.progress.retired.remove_entry(&self.replica.schedule)
         {
             status.progress.cursors.insert(schedule, cursor);
-            status
-                .last_skip
-                .take_if(|it| it.reason == SkipReason::ScheduleChanged && it.from >= cursor.next);
+            status.last_skip.take_if(|skip| {
+                skip.reason == SkipReason::ScheduleChanged && skip.from >= cursor.next
+            });
         }
         // A backlog that began later may belong to a canary, withdrawn while the job was down.
         let wanted_until = match status.paused_since {
@@ -214,13 +234,14 @@ impl Rules {
             None => stored
                 .status
                 .as_ref()
-                .map(|it| it.retry_at.unwrap_or(it.updated)),
+                .map(|saved| saved.retry_at.unwrap_or(saved.updated)),
         };
         let wanted_until = wanted_until.max(status.progress.run_all_until);
-        let (inherited, mut skipped) = (&mut status.progress.inherited, Vec::new());
+        let inherited = &mut status.progress.inherited;
+        let mut skipped = Vec::new();
         status.progress.cursors.retain(|schedule, cursor| {
             let mut live = stored.replicas.iter().chain([&self.replica]);
-            if live.any(|it| it.schedule == *schedule) {
+            if live.any(|replica| replica.schedule == *schedule) {
                 return true;
             }
             if status.paused_since.is_some() {
@@ -230,7 +251,7 @@ impl Rules {
                 let due = || schedule.due(cursor.next, now);
                 let scanned = due().take(MAX_SCANNED_PERIODS);
                 let (common, other): (Vec<_>, Vec<_>) =
-                    scanned.partition(|it| self.schedule.contains(*it));
+                    scanned.partition(|time| self.schedule.contains(*time));
                 if other.is_empty() || Some(cursor.next) <= wanted_until {
                     let room = MAX_INHERITED_PERIODS.saturating_sub(inherited.len());
                     inherited.extend(common.into_iter().take(room));
@@ -244,20 +265,16 @@ impl Rules {
 
     /// Returns the policy for the next period.
     fn missed(&self, status: &JobStatus) -> MissedPeriods {
-        match status.next_run <= status.progress.run_all_until {
-            true => MissedPeriods::RunAll,
-            false => self.missed,
+        if status.next_run <= status.progress.run_all_until {
+            MissedPeriods::RunAll
+        } else {
+            self.missed
         }
     }
 
     /// Returns the run that this replica should start now, or else when to decide again.
-    fn next_run(
-        &self,
-        status: &JobStatus,
-        replicas: &[Registration],
-        now: Timestamp,
-    ) -> Result<Period, Timestamp> {
-        let next_of = |it: &Registration| status.progress.next(&it.schedule);
+    fn next_run(&self, status: &JobStatus, replicas: &[Registration], now: Timestamp) -> NextRun {
+        let next_of = |replica: &Registration| status.progress.next(&replica.schedule);
         let unless_paused = |time: Option<_>| {
             time.filter(|_| status.paused_since.is_none())
                 .unwrap_or(Timestamp::MAX)
@@ -282,7 +299,8 @@ impl Rules {
         let start = if let Some(last) = pending.and_then(|_| status.last_run())
             && now < superseded_at
         {
-            (period.scheduled, period.is_triggered) = (last.scheduled, last.is_triggered);
+            period.scheduled = last.scheduled;
+            period.is_triggered = last.is_triggered;
             period.covers_from = last.scheduled;
             period.attempt = last.attempt.saturating_add(1);
             let due = status.retry_at.filter(|_| status.progress.overrides_pause);
@@ -293,7 +311,9 @@ impl Rules {
             && time < earliest
             && pending.is_none()
         {
-            (period.scheduled, period.covers_from, period.is_triggered) = (time, time, true);
+            period.scheduled = time;
+            period.covers_from = time;
+            period.is_triggered = true;
             self.start_time(status, replicas.iter(), time, HEAD_START)
         } else if earliest < next {
             // Starting would skip a period of another live replica's schedule.
@@ -302,12 +322,19 @@ impl Rules {
             if runs_latest {
                 period.scheduled = self.schedule.latest(next, now);
             }
-            let head_start = HEAD_START.min(between(next, self.schedule.after(next)) / 4);
-            let able = replicas.iter().filter(|it| next_of(it) == Some(next));
+            let head_start =
+                HEAD_START.min(between(next, self.schedule.after(next)) / HEAD_START_DIVISOR);
+            let able = replicas
+                .iter()
+                .filter(|replica| next_of(replica) == Some(next));
             self.start_time(status, able, next, head_start)
         };
         period.covers_from = period.covers_from.min(pending.unwrap_or(Timestamp::MAX));
-        if start <= now { Ok(period) } else { Err(start) }
+        if start <= now {
+            NextRun::Due(period)
+        } else {
+            NextRun::NotBefore(start)
+        }
     }
 
     /// Returns when this replica may start a run that is `due`.
@@ -330,12 +357,17 @@ impl Rules {
             // Replicas with different hashers only cause a delay.
             let hash =
                 BuildHasherDefault::<DefaultHasher>::new().hash_one((&replica.instance, due));
-            ((by_id, by_instance), hash)
+            Rank {
+                last_failure: (by_id, by_instance),
+                hash,
+            }
         };
         let own = rank(&self.replica);
         match replicas.map(rank).min() {
             // This also applies while the job is catching up, and if the preferred replica is dead.
-            Some(best) if best.0 < own.0 => add(due.max(status.updated), head_start * 2),
+            Some(best) if best.last_failure < own.last_failure => {
+                add(due.max(status.updated), head_start * 2)
+            }
             Some(best) if best < own => add(due, head_start),
             _ => due,
         }
@@ -352,14 +384,16 @@ impl Rules {
         if period.attempt == 1 {
             status.progress.failures = 0;
             if period.is_triggered {
-                (status.triggered, status.progress.overrides_pause) = (None, true);
+                status.triggered = None;
+                status.progress.overrides_pause = true;
             } else {
                 status.progress.merged_from = None;
                 status.advance_to(period.scheduled);
             }
         }
         status.pending = (self.guarantee == Guarantee::AtLeastOnce).then_some(period.covers_from);
-        (status.retry_at, status.updated) = (None, now);
+        status.retry_at = None;
+        status.updated = now;
         let run = RunRecord {
             scheduled: period.scheduled,
             attempt: period.attempt,
@@ -387,15 +421,18 @@ impl Rules {
         let Some(run) = status.history.first_mut() else {
             return status;
         };
-        (run.outcome, run.finished) = (outcome, Some(now));
-        let (progress, is_period) = (&mut status.progress, !run.is_triggered);
+        run.outcome = outcome;
+        run.finished = Some(now);
+        let progress = &mut status.progress;
+        let is_period = !run.is_triggered;
         progress.overrides_pause &= run.outcome == RunOutcome::Interrupted;
         let delay = match run.outcome {
             RunOutcome::Succeeded => {
                 if is_period {
                     status.last_success = Some(run.scheduled);
                 }
-                (status.pending, status.failed_periods) = (None, 0);
+                status.pending = None;
+                status.failed_periods = 0;
                 return status;
             }
             RunOutcome::Interrupted => Some(INTERRUPTED_RETRY_DELAY),
@@ -407,7 +444,9 @@ impl Rules {
         };
         status.retry_at = status.pending.and(delay).map(|delay| add(now, delay));
         if status.retry_at.is_none() {
-            status.failed_periods = status.failed_periods.saturating_add(is_period.into());
+            if is_period {
+                status.failed_periods = status.failed_periods.saturating_add(1);
+            }
             status.record_skip(status.pending, now, SkipReason::RetryLimit);
         }
         status.pending = status.retry_at.and(status.pending);

@@ -124,7 +124,8 @@ impl Schedule {
     /// Like [`parse`](Self::parse), but uses the offset at `cursor` if the zone is unknown here.
     pub(super) fn approximate(text: &str, cursor: Cursor) -> Option<Self> {
         Self::parse(text).or_else(|| {
-            let cron = parse_cron(text.rsplit_once(" (")?.0).ok()?;
+            let (expression, _) = text.rsplit_once(" (")?;
+            let cron = parse_cron(expression).ok()?;
             let zone = TimeZone::fixed(Offset::from_seconds(cursor.utc_offset).ok()?);
             Some(Self(Kind::Cron(cron, zone)))
         })
@@ -170,7 +171,8 @@ impl Schedule {
     ///
     /// Bisecting takes a few dozen steps for any backlog, and always agrees with `next_after`.
     pub(super) fn latest(&self, first: Timestamp, now: Timestamp) -> Timestamp {
-        let (mut latest, mut end) = (first, now);
+        let mut latest = first;
+        let mut end = now;
         while self.next_after(latest).is_some_and(|next| next <= end) {
             let middle = latest + latest.duration_until(end) / 2;
             match self.next_after(middle) {

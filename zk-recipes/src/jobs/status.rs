@@ -101,7 +101,11 @@ impl Progress {
     /// Returns the next period for a replica with `schedule`.
     pub(super) fn next(&self, schedule: &str) -> Option<Timestamp> {
         let next = self.cursors.get(schedule)?.next;
-        Some(self.inherited.first().map_or(next, |it| next.min(*it)))
+        Some(
+            self.inherited
+                .first()
+                .map_or(next, |period| next.min(*period)),
+        )
     }
 }
 
@@ -203,7 +207,8 @@ impl JobStatus {
     ///
     /// Cancel safe.
     pub fn read<'p>(client: &Client, path: impl IntoPath<'p>) -> Operation<'static, Option<Self>> {
-        let (view, path) = (with_unlimited_retry(client), path.into_path().into_owned());
+        let view = with_unlimited_retry(client);
+        let path = path.into_path().into_owned();
         Operation::read(client, path.clone(), async move {
             Self::fetch(&view, &path).await
         })
@@ -238,17 +243,17 @@ impl JobStatus {
             status.last_run_holds_lock = FencingToken::new(node.czxid) == run.fencing_token;
         }
         let nodes = read_readable_children(client, paths.replicas.as_path()).await?;
-        let replicas = nodes
+        let replicas: Vec<Registration> = nodes
             .values()
-            .flat_map(|it| decode(&paths.replicas, &it.data));
-        let replicas: Vec<Registration> = replicas.collect();
+            .flat_map(|node| decode(&paths.replicas, &node.data))
+            .collect();
         // No replica has recorded the outcome yet.
         if holder.is_none()
             && let Some(outcome) = status.unrecorded_outcome(&replicas)
         {
             status.history[0].outcome = outcome;
         }
-        status.replicas = replicas.into_iter().map(|it| it.id).collect();
+        status.replicas = replicas.into_iter().map(|replica| replica.id).collect();
         status.replicas.sort();
         Ok(Some(status))
     }
@@ -265,7 +270,7 @@ impl JobStatus {
             run.outcome == RunOutcome::Running
                 && run.attempt == 1
                 // With `RunLatest`, the first attempt at a period can cover one that failed.
-                && self.history.get(1).map(|it| it.scheduled) < self.pending
+                && self.history.get(1).map(|previous| previous.scheduled) < self.pending
         };
         let retried = self
             .pending
@@ -284,9 +289,10 @@ impl JobStatus {
         let triggers = control
             .requests
             .iter()
-            .filter(|it| it.kind == RequestKind::Trigger);
+            .filter(|request| request.kind == RequestKind::Trigger);
         let mut status = Self::default();
-        (status.progress.applied, status.updated) = (triggers.map(|it| it.zxid).collect(), now);
+        status.progress.applied = triggers.map(|request| request.zxid).collect();
+        status.updated = now;
         status
     }
 
@@ -297,10 +303,11 @@ impl JobStatus {
             .last_run()
             .filter(|run| run.outcome == RunOutcome::Running)?;
         // A crash removes the registration together with the lock.
-        Some(match live.iter().any(|it| it.instance == run.instance) {
-            true => RunOutcome::Interrupted,
-            false => RunOutcome::Crashed,
-        })
+        if live.iter().any(|replica| replica.instance == run.instance) {
+            Some(RunOutcome::Interrupted)
+        } else {
+            Some(RunOutcome::Crashed)
+        }
     }
 
     /// Counts the periods that are due at `now` and have not started.
@@ -319,12 +326,12 @@ impl JobStatus {
         if std::mem::replace(&mut self.paused_since, control.paused_since) != self.paused_since {
             self.progress.retired.clear();
         }
-        let zxids = control.requests.iter().map(|it| it.zxid);
+        let zxids = control.requests.iter().map(|request| request.zxid);
         let applied = std::mem::replace(&mut self.progress.applied, zxids.collect());
         for request in control
             .requests
             .iter()
-            .filter(|it| !applied.contains(&it.zxid))
+            .filter(|request| !applied.contains(&request.zxid))
         {
             let time = request.time.min(now);
             match request.kind {
@@ -333,7 +340,7 @@ impl JobStatus {
                     // A later time would put a waiting trigger behind more periods.
                     self.triggered.get_or_insert(time);
                     self.progress.overrides_pause = true;
-                    self.retry_at = self.retry_at.map(|it| it.min(time));
+                    self.retry_at = self.retry_at.map(|retry_at| retry_at.min(time));
                 }
                 RequestKind::Skip => {
                     let runs = [
@@ -363,7 +370,7 @@ impl JobStatus {
     /// Replaces the periods that are due at `time` with the latest.
     fn merge_backlog(&mut self, time: Timestamp) {
         let latest = self.progress.cursors.keys().filter_map(|schedule| {
-            let first = self.progress.next(schedule).filter(|it| *it <= time)?;
+            let first = self.progress.next(schedule).filter(|next| *next <= time)?;
             Some(Schedule::parse(schedule)?.latest(first, time))
         });
         let inherited = self.progress.inherited.range(..=time).next_back();
@@ -376,7 +383,7 @@ impl JobStatus {
 
     /// Drops the periods up to `time`, and returns the first of them.
     pub(super) fn skip_to(&mut self, time: Timestamp) -> Option<Timestamp> {
-        let first = self.next_run.filter(|it| *it <= time);
+        let first = self.next_run.filter(|next| *next <= time);
         self.advance_to(time);
         self.progress.merged_from.take().or(first)
     }
@@ -406,8 +413,12 @@ impl JobStatus {
             }
         }
         let schedules = self.progress.cursors.keys();
-        if let Some((next, schedule)) = schedules.map(|it| (self.progress.next(it), it)).min() {
-            (self.schedule, self.next_run) = (Some(schedule.clone()), next);
+        if let Some((next, schedule)) = schedules
+            .map(|schedule| (self.progress.next(schedule), schedule))
+            .min()
+        {
+            self.schedule = Some(schedule.clone());
+            self.next_run = next;
         }
     }
 }
