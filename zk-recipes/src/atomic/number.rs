@@ -70,7 +70,8 @@ macro_rules! atomic_number {
                     Some(number) => Ok($number::from_be_bytes(*number)),
                     None if data.is_empty() => Ok(0),
                     None => {
-                        let (bytes, needed) = (data.len(), size_of::<$number>());
+                        let bytes = data.len();
+                        let needed = size_of::<$number>();
                         let kind = ErrorKind::Value(ValueError::InvalidCounter { bytes, needed });
                         Err(Error::new(self.path().as_str(), kind))
                     }

@@ -121,7 +121,8 @@ impl DistributedAtomicValue {
     }
 
     fn at(client: &Client, path: ZPathBuf, uses_markers: bool) -> Self {
-        let (user_client, client) = (client.clone(), with_unlimited_retry(client));
+        let user_client = client.clone();
+        let client = with_unlimited_retry(client);
         let commit_markers = uses_markers.then(|| CommitMarkers::new(client.clone(), path.clone()));
         Self {
             inner: Arc::new(Inner {
@@ -238,7 +239,8 @@ impl DistributedAtomicValue {
         flag: WriteFlag,
         mut change: impl FnMut(Option<&[u8]>) -> Result<Option<Bytes>, Error>,
     ) -> Result<Option<Bytes>, Error> {
-        let (mut conflicts, mut lock_guard) = (0, None);
+        let mut conflicts = 0;
+        let mut lock_guard = None;
         let mut backoff = ConflictBackoff::new();
         loop {
             let current = self.read().await?;
@@ -315,11 +317,15 @@ impl DistributedAtomicValue {
         let build = |multi: &mut Multi<'_>| {
             flag.set();
             match precondition {
-                Precondition::Absent => _ = multi.create(path, &new),
-                Precondition::Version(version, _) => {
-                    _ = multi.set_data(path, &new).version(version)
+                Precondition::Absent => {
+                    multi.create(path, &new);
                 }
-                Precondition::Exists => _ = multi.set_data(path, &new),
+                Precondition::Version(version, _) => {
+                    multi.set_data(path, &new).version(version);
+                }
+                Precondition::Exists => {
+                    multi.set_data(path, &new);
+                }
             }
         };
         let written = loop {
@@ -404,7 +410,8 @@ impl DistributedAtomicValue {
         expected: impl IntoData,
         new: impl IntoData,
     ) -> Operation<'_, bool> {
-        let (expected, new) = (expected.into_data(), new.into_data());
+        let expected = expected.into_data();
+        let new = new.into_data();
         self.try_update(move |current| (current == Some(&expected[..])).then(|| new.clone()))
             .and_then(|set| Ok(set.is_some()))
     }
@@ -466,7 +473,8 @@ impl DistributedAtomicValue {
     }
 
     async fn delete_with_markers(&self, flag: WriteFlag) -> Result<bool, Error> {
-        let (client, path) = (&self.inner.client, self.path());
+        let client = &self.inner.client;
+        let path = self.path();
         let mut first_czxid = None;
         // A failed read must not hide that an earlier attempt may have deleted the node.
         let mut outcome = Outcome::NotDone;

@@ -167,7 +167,8 @@ impl Guard {
     /// * [`MayHaveExpired`](ErrorKind::MayHaveExpired) if the lock is not guaranteed for that long.
     ///   A later check can succeed again.
     pub fn ensure_safe_for(&self, step: Duration) -> Result<(), Error> {
-        let (guard, safe_for) = (&self.held.guard, self.safe_for());
+        let guard = &self.held.guard;
+        let safe_for = self.safe_for();
         if safe_for > step {
             return Ok(());
         }

@@ -53,11 +53,14 @@ pub struct LeaderLatch {
 
 /// Leaves the election when the last clone of a latch is dropped.
 #[derive(Debug)]
-struct LeaveOnDrop(crate::leader::LeaderLatch, Client);
+struct LeaveOnDrop {
+    latch: crate::leader::LeaderLatch,
+    client: Client,
+}
 
 impl Drop for LeaveOnDrop {
     fn drop(&mut self) {
-        let Self(latch, client) = self;
+        let Self { latch, client } = self;
         wait_for_deletes(client, latch.path(), latch.leave());
     }
 }
@@ -81,7 +84,10 @@ impl LeaderLatch {
         let builder = crate::leader::LeaderLatch::builder(client.as_async(), &*path).id(id);
         let inner = block_on(client, path, async { builder.start() })?;
         Ok(Self {
-            _leave: Arc::new(LeaveOnDrop(inner.clone(), client.clone())),
+            _leave: Arc::new(LeaveOnDrop {
+                latch: inner.clone(),
+                client: client.clone(),
+            }),
             inner,
             guards: Arc::default(),
             client: client.clone(),

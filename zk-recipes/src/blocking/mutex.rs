@@ -56,8 +56,14 @@ pub struct InterProcessMutex {
     client: Client,
 }
 
-/// The acquisitions of all of a client's blocking mutexes, with their threads and mutex ids.
-type Holders = Mutex<Vec<(ThreadId, Arc<()>, Weak<Held>)>>;
+/// The acquisitions of all of a client's blocking mutexes.
+type Holders = Mutex<Vec<Holder>>;
+
+struct Holder {
+    thread: ThreadId,
+    mutex_id: Arc<()>,
+    held: Weak<Held>,
+}
 
 impl InterProcessMutex {
     /// Creates a mutex on `path` with the default options, without contacting the server.
@@ -161,13 +167,15 @@ impl InterProcessMutex {
 
     /// Returns what this thread holds through the mutexes whose ids match `filter`.
     fn held_by_thread(&self, filter: impl Fn(&Arc<()>) -> bool) -> Vec<Arc<Held>> {
-        let (holders, current) = (self.holders(), thread::current().id());
+        let holders = self.holders();
+        let current = thread::current().id();
         let mut holders = holders.lock();
-        holders.retain(|(.., held)| held.strong_count() > 0);
-        let own = holders
+        holders.retain(|holder| holder.held.strong_count() > 0);
+        holders
             .iter()
-            .filter(|(thread, id, _)| *thread == current && filter(id));
-        own.filter_map(|(.., held)| held.upgrade()).collect()
+            .filter(|holder| holder.thread == current && filter(&holder.mutex_id))
+            .filter_map(|holder| holder.held.upgrade())
+            .collect()
     }
 
     fn own_guard(&self) -> Option<Guard> {
@@ -187,8 +195,12 @@ impl InterProcessMutex {
                 return safe.map(|()| guard).map_err(|error| error.with_hint(hint));
             }
             let guard = Guard::new(&self.client, acquire.await?)?;
-            let (thread, id) = (thread::current().id(), Arc::clone(&self.id));
-            self.holders().lock().push((thread, id, guard.downgrade()));
+            let holder = Holder {
+                thread: thread::current().id(),
+                mutex_id: Arc::clone(&self.id),
+                held: guard.downgrade(),
+            };
+            self.holders().lock().push(holder);
             Ok(guard)
         })
     }

@@ -276,14 +276,15 @@ impl Error {
             ErrorKind::Lost(SessionEnded | NodeDeleted) | ErrorKind::MayHaveExpired
         ) || self
             .client_error()
-            .is_some_and(|it| matches!(it.kind(), zk_client::ErrorKind::SessionExpired))
+            .is_some_and(|error| matches!(error.kind(), zk_client::ErrorKind::SessionExpired))
     }
 
     /// Reports this as a background error of a holder, without a second warning for a loss.
     pub(crate) fn report(self, client: &Client, context: &'static str) {
-        match self.is_logged_loss() {
-            true => client.report_logged_error(context, self),
-            false => client.report_background_error(context, self),
+        if self.is_logged_loss() {
+            client.report_logged_error(context, self);
+        } else {
+            client.report_background_error(context, self);
         }
     }
 

@@ -56,7 +56,8 @@ impl RecipeKind {
     ///
     /// Cancel safe.
     pub fn detect<'p>(client: &Client, path: impl IntoPath<'p>) -> Operation<'static, Vec<Self>> {
-        let (view, path) = (with_unlimited_retry(client), path.into_path().into_owned());
+        let view = with_unlimited_retry(client);
+        let path = path.into_path().into_owned();
         Operation::read(client, path.clone(), async move {
             let (_, children) = list_children(&view, &path).await?;
             Self::detect_among(&view, &path, &children).await
@@ -124,13 +125,10 @@ async fn stat_children(
                 Err(error) if error.is_no_auth() => Some(Stat::default()),
                 stat => stat.map_err(|error| Error::from_client(parent.as_path(), error))?,
             };
-            let node = |stat| {
-                (
-                    Participant::new(client, path, 0, None, Bytes::new(), &stat),
-                    stat,
-                )
-            };
-            nodes.extend(stat.map(node));
+            if let Some(stat) = stat {
+                let participant = Participant::new(client, path, 0, None, Bytes::new(), &stat);
+                nodes.push((participant, stat));
+            }
         }
     }
     Ok(nodes)
@@ -151,8 +149,11 @@ async fn read_queue(
     // If every listed contender is gone, others may have joined in the meantime.
     for _ in 0..MAX_LISTINGS {
         let (path, names) = list_children(client, path).await?;
-        let names = names.iter().map(String::as_str);
-        let names: Vec<_> = names.filter(|name| rules.is_contender(name)).collect();
+        let names: Vec<_> = names
+            .iter()
+            .map(String::as_str)
+            .filter(|name| rules.is_contender(name))
+            .collect();
         let is_idle = names.is_empty();
         nodes = stat_children(client, &path, names).await?;
         if is_idle || !nodes.is_empty() {
@@ -184,8 +185,10 @@ async fn read_queue(
 
 fn has_overflowed(participant: &Participant) -> bool {
     let name = name_of(participant);
-    let lease = || Some(split_name(name, LEASE_NAME)?.1);
-    (known_contender(name).or_else(lease)).is_some_and(|number| !number.is_ordered())
+    let lease = || split_name(name, LEASE_NAME).map(|(_, number)| number);
+    known_contender(name)
+        .or_else(lease)
+        .is_some_and(|number| !number.is_ordered())
 }
 
 /// Reads the data of the first participants, up to [`MAX_DATA_BYTES`] in total.
@@ -194,7 +197,9 @@ async fn read_data(client: &Client, participants: Vec<&mut Participant>) -> Resu
     let mut selected = participants;
     selected.retain(|one| {
         let fits = (1..=room).contains(&one.data_length);
-        room -= if fits { one.data_length } else { 0 };
+        if fits {
+            room -= one.data_length;
+        }
         fits
     });
     for batch in selected.chunks_mut(MAX_CONCURRENT_READS) {
@@ -217,7 +222,9 @@ async fn read_data(client: &Client, participants: Vec<&mut Participant>) -> Resu
 /// Grants the read lock to the readers of the session that holds the write lock.
 fn grant_downgrades(queue: &mut [Participant]) {
     let has_marker = |one: &Participant, marker| split_name(name_of(one), marker).is_some();
-    let writer = (queue.iter()).find(|one| one.is_holder() && has_marker(one, WRITER_NAME));
+    let writer = queue
+        .iter()
+        .find(|one| one.is_holder() && has_marker(one, WRITER_NAME));
     let Some(session) = writer
         .map(|one| one.session)
         .filter(|session| session.0 != 0)
@@ -226,7 +233,8 @@ fn grant_downgrades(queue: &mut [Participant]) {
     };
     for one in queue {
         if one.session == session && !one.is_holder() && has_marker(one, READER_NAME) {
-            (one.waits_for, one.ambiguity) = (None, Some(Ambiguity::SameSessionAsWriter));
+            one.waits_for = None;
+            one.ambiguity = Some(Ambiguity::SameSessionAsWriter);
         }
     }
 }
@@ -253,7 +261,7 @@ fn flag_foreign_blocker(holder: &mut Participant, foreign: &str) {
 
 /// Returns whether `name` is a UUID without hyphens, as kazoo names its leases.
 fn is_kazoo_lease(name: &str) -> bool {
-    name.len() == 32 && name.bytes().all(|digit| digit.is_ascii_hexdigit())
+    name.len() == uuid::fmt::Simple::LENGTH && name.bytes().all(|digit| digit.is_ascii_hexdigit())
 }
 
 /// Returns the lease holders and then the waiters, if `path` belongs to a kazoo semaphore.
@@ -263,8 +271,12 @@ async fn kazoo_semaphore_participants(
 ) -> Result<Option<Vec<Participant>>, Error> {
     // Only the internal lock tells leases from the members of a double barrier.
     let lock = format!("{path}{KAZOO_SEMAPHORE_SUFFIX}");
-    let stat = client.exists(&lock).send().await;
-    if (stat.map_err(|error| Error::from_client(path.as_path(), error))?).is_none() {
+    let stat = client
+        .exists(&lock)
+        .send()
+        .await
+        .map_err(|error| Error::from_client(path.as_path(), error))?;
+    if stat.is_none() {
         return Ok(None);
     }
     let mut waiting = read_queue(client, &lock, RecipeKind::KazooSemaphore).await?;
@@ -291,7 +303,7 @@ async fn kazoo_semaphore_participants(
 async fn recipe_path<'a>(client: &Client, path: &'a str) -> Result<&'a str, Error> {
     if let Some(semaphore) = path.strip_suffix(KAZOO_SEMAPHORE_SUFFIX) {
         return Ok(Some(semaphore)
-            .filter(|it| !it.ends_with('/'))
+            .filter(|semaphore| !semaphore.ends_with('/'))
             .unwrap_or(path));
     }
     let split = path.rsplit_once('/');
@@ -301,13 +313,12 @@ async fn recipe_path<'a>(client: &Client, path: &'a str) -> Result<&'a str, Erro
     let leases = list_children(client, &child_path(parent, SEMAPHORE_CHILDREN[1])).await;
     let rules = RecipeKind::Semaphore.rules();
     // An unreadable sibling says nothing about `path`.
-    Ok(
-        match leases.is_ok_and(|(_, names)| names.iter().any(|name| rules.is_contender(name))) {
-            true if parent.is_empty() => "/",
-            true => parent,
-            false => path,
-        },
-    )
+    let has_leases =
+        leases.is_ok_and(|(_, names)| names.iter().any(|name| rules.is_contender(name)));
+    if !has_leases {
+        return Ok(path);
+    }
+    Ok(if parent.is_empty() { "/" } else { parent })
 }
 
 /// Returns a semaphore's lease holders, followed by its waiters.
@@ -415,7 +426,8 @@ impl Contenders {
     ///
     /// Cancel safe.
     pub fn read<'p>(client: &Client, path: impl IntoPath<'p>) -> Operation<'static, Self> {
-        let (view, path) = (with_unlimited_retry(client), path.into_path().into_owned());
+        let view = with_unlimited_retry(client);
+        let path = path.into_path().into_owned();
         Operation::read(client, path.clone(), async move {
             Self::list(&view, &path).await
         })
@@ -432,7 +444,8 @@ impl Contenders {
         });
         foreign_children.shrink_to_fit();
         foreign_children.sort_unstable();
-        let (mut by_recipe, mut is_changing) = (Vec::<(_, Vec<_>)>::new(), false);
+        let mut by_recipe: Vec<(RecipeKind, Vec<Participant>)> = Vec::new();
+        let mut is_changing = false;
         if (kinds.is_empty() || foreign_children.iter().any(|name| is_kazoo_lease(name)))
             && let Some(participants) = kazoo_semaphore_participants(client, &path).await?
         {
@@ -484,9 +497,10 @@ impl fmt::Display for Contenders {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: ", self.path)?;
         if self.by_recipe.is_empty() {
-            f.write_str(match self.is_changing {
-                true => "in use, but its participants leave faster than they can be read",
-                false => "no participants",
+            f.write_str(if self.is_changing {
+                "in use, but its participants leave faster than they can be read"
+            } else {
+                "no participants"
             })?;
         }
         for (index, (kind, participants)) in self.by_recipe.iter().enumerate() {

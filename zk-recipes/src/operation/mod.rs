@@ -286,7 +286,8 @@ impl<'a> Limits<'a> {
         // No reply could arrive in time, so sending the write would only make its outcome unknown.
         let is_unsent = timeout == Some(Duration::ZERO) && matches!(effect, Effect::Write(_));
         if is_unsent {
-            (effect, work) = (Effect::Read, Box::pin(std::future::pending()));
+            effect = Effect::Read;
+            work = Box::pin(std::future::pending());
         }
         Box::pin(async move {
             let timed_out = async {

@@ -25,7 +25,8 @@ impl RecipeTask {
         shutdown: CancellationToken,
         run: impl Future<Output = Result<(), Error>> + Send + 'static,
     ) -> Self {
-        let ((sender, result), task) = (watch::channel(None), tokio::spawn(run));
+        let (sender, result) = watch::channel(None);
+        let task = tokio::spawn(run);
         let task_path = path.clone();
         tokio::spawn(async move {
             sender.send_replace(match task.await {

@@ -24,17 +24,26 @@ pub(crate) struct Resumable<T> {
 }
 
 /// A future that returns to its [`Resumable`] if it is dropped before it completes.
-pub(crate) struct Call<'r, T>(&'r Resumable<T>, Option<BoxFuture<'static, T>>);
+pub(crate) struct Call<'r, T> {
+    owner: &'r Resumable<T>,
+    future: Option<BoxFuture<'static, T>>,
+}
 
 impl<T> Resumable<T> {
     /// Starts a new call. Try [`resume`](Self::resume) first, so that futures do not accumulate.
     pub(crate) fn start(&self, future: impl Future<Output = T> + Send + 'static) -> Call<'_, T> {
-        Call(self, Some(Box::pin(future)))
+        Call {
+            owner: self,
+            future: Some(Box::pin(future)),
+        }
     }
 
     pub(crate) fn resume(&self) -> Option<Call<'_, T>> {
         let future = self.futures.lock().pop_front()?;
-        Some(Call(self, Some(future)))
+        Some(Call {
+            owner: self,
+            future: Some(future),
+        })
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -44,8 +53,10 @@ impl<T> Resumable<T> {
 
 impl<T> Default for Resumable<T> {
     fn default() -> Self {
-        let (futures, canceled) = Default::default();
-        Self { futures, canceled }
+        Self {
+            futures: Mutex::default(),
+            canceled: Notify::new(),
+        }
     }
 }
 
@@ -65,7 +76,7 @@ impl<T> fmt::Debug for Resumable<T> {
 impl<T> Call<'_, T> {
     /// Drops the future without storing it.
     pub(crate) fn discard(mut self) {
-        self.1 = None;
+        self.future = None;
     }
 }
 
@@ -73,18 +84,18 @@ impl<T> Future for Call<'_, T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
-        let future = self.1.as_mut().expect("call polled after completion");
+        let future = self.future.as_mut().expect("call polled after completion");
         let output = ready!(future.as_mut().poll(cx));
-        self.1 = None;
+        self.future = None;
         Poll::Ready(output)
     }
 }
 
 impl<T> Drop for Call<'_, T> {
     fn drop(&mut self) {
-        if let Some(future) = self.1.take() {
-            self.0.futures.lock().push_back(future);
-            self.0.canceled.notify_waiters();
+        if let Some(future) = self.future.take() {
+            self.owner.futures.lock().push_back(future);
+            self.owner.canceled.notify_waiters();
         }
     }
 }

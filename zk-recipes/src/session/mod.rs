@@ -92,7 +92,8 @@ impl ConnectionMonitor {
     /// This is the case if the server has not responded for too long, or if the [safety
     /// deadline](Client::safe_for) has passed.
     pub(crate) fn is_in_doubt(&self) -> bool {
-        self.time_left().0.is_zero()
+        let (until_suspended, _) = self.time_left();
+        until_suspended.is_zero()
     }
 
     /// Returns two durations: the time until the session must be treated as suspended, and the time
@@ -468,7 +469,9 @@ impl WaitTimeout {
     /// A closed client is not treated as disconnected. This lets the pending operation fail with a
     /// `Closed` error instead of timing out.
     async fn expired_while_unresponsive(&self, mut connection: ConnectionMonitor) {
-        let total = self.duration.and_then(|it| it.checked_add(REPLY_TIMEOUT));
+        let total = self
+            .duration
+            .and_then(|duration| duration.checked_add(REPLY_TIMEOUT));
         let reply_timeout = OptionFuture::from(total.map(tokio::time::sleep));
         let connection_timeout = async {
             let mut state = connection.state();

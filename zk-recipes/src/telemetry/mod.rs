@@ -132,7 +132,8 @@ impl LockInfo<'_> {
 
     /// Starts a hold of this lock.
     pub(crate) fn hold(self, token: u64) -> Activity {
-        let (path, lock) = (self.path, self.kind);
+        let path = self.path;
+        let lock = self.kind;
         Activity {
             span: info_span!("zk_lock_hold", %path, lock, %token, result = Empty),
             timer: Timer::lock_hold(self.label_path(), lock),

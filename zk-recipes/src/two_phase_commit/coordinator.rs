@@ -261,10 +261,8 @@ impl TransactionBuilder {
     /// If the future is dropped, the transaction may or may not have started. Use
     /// [`resume`](TransactionCoordinator::resume) to find out.
     pub fn start(self) -> Operation<'static, Transaction> {
-        let (client, path) = (
-            self.store.user_client.clone(),
-            self.store.record_path(&self.id),
-        );
+        let client = self.store.user_client.clone();
+        let path = self.store.record_path(&self.id);
         Operation::staged_write(&client, path, |flag| async move {
             let mut lost = LostReplies::default();
             let started = self.create_nodes(&flag, &mut lost).await;

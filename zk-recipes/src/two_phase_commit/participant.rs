@@ -317,8 +317,10 @@ struct Inbox {
     name: String,
     _cache: TreeCache,
     watcher: TreeCacheWatcher,
-    /// The last snapshot of the cache, and when it was taken.
-    seen: (Tree, Instant),
+    /// The last snapshot of the cache.
+    seen: Tree,
+    /// When that snapshot was taken.
+    seen_at: Instant,
     /// The new and changed nodes in that snapshot that have not been handled yet, oldest first.
     unhandled: VecDeque<CachedNode>,
     /// The undecided transactions, keyed by node name.
@@ -336,7 +338,8 @@ struct UndecidedTransaction {
 
 impl Inbox {
     fn start(store: TransactionStore, name: String, path: ZPathBuf) -> Self {
-        let seen = (Tree::new(path.as_path()), Instant::now());
+        let seen = Tree::new(path.as_path());
+        let seen_at = Instant::now();
         let scope = CacheScope {
             path,
             max_depth: 1,
@@ -351,6 +354,7 @@ impl Inbox {
             watcher: cache.watcher().clone(),
             _cache: cache,
             seen,
+            seen_at,
             unhandled: VecDeque::new(),
             undecided: BTreeMap::new(),
             deadlines: BTreeSet::new(),
@@ -381,13 +385,16 @@ impl Inbox {
             return;
         }
         let mut nodes = Vec::new();
-        for change in TreeDiff::between(&self.seen.0, &snapshot.tree) {
+        for change in TreeDiff::between(&self.seen, &snapshot.tree) {
             match change {
-                (Some(old), None) => drop(self.forget(old.name())),
+                (Some(old), None) => {
+                    self.forget(old.name());
+                }
                 (_, new) => nodes.extend(new.filter(|node| node.path() != *self.watcher.path())),
             }
         }
-        self.seen = (snapshot.tree, Instant::now());
+        self.seen_at = Instant::now();
+        self.seen = snapshot.tree;
         nodes.sort_by_cached_key(|node| node.stat().czxid);
         self.unhandled = nodes.into();
     }
@@ -431,8 +438,9 @@ impl Inbox {
         if let Some(old) = std::mem::replace(&mut transaction.deadline, deadline) {
             self.deadlines.remove(&(old, node.to_owned()));
         }
-        self.deadlines
-            .extend(deadline.map(|deadline| (deadline, node.to_owned())));
+        if let Some(deadline) = deadline {
+            self.deadlines.insert((deadline, node.to_owned()));
+        }
     }
 
     /// Stops tracking a transaction, and returns it if it was undecided.
@@ -475,7 +483,7 @@ impl Inbox {
             deadline: None,
         };
         self.undecided.insert(name.to_owned(), transaction);
-        self.set_deadline(name, self.seen.1.checked_add(record.timeout));
+        self.set_deadline(name, self.seen_at.checked_add(record.timeout));
         let must_vote = record.next_action(&self.name) == ParticipantAction::Vote;
         must_vote.then_some(TransactionTask::Vote(VoteRequest { participation }))
     }

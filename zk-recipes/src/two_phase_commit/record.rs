@@ -156,7 +156,8 @@ impl Record {
         let nonce = lines.next()?.strip_prefix("mark ")?.parse().ok()?;
         let timeout = lines.next()?.strip_prefix("time limit ")?;
         let timeout = timeout.strip_suffix(" ms")?.parse().ok()?;
-        let (mut votes, mut decision) = (BTreeMap::new(), None);
+        let mut votes = BTreeMap::new();
+        let mut decision = None;
         for line in lines {
             if decision.is_some() {
                 return None;

@@ -205,7 +205,8 @@ impl TransactionStore {
                 break;
             };
             lost.record(&error);
-            let (is_missing, is_stale_term) = (error.is_no_node(), error.is_bad_version());
+            let is_missing = error.is_no_node();
+            let is_stale_term = error.is_bad_version();
             if !is_missing && !is_stale_term && !error.is_node_exists() && !error.is_transient() {
                 return Err(Error::from_client(record_path, error));
             }
@@ -331,15 +332,22 @@ impl TransactionStore {
         version: i32,
         event: Event<'_>,
     ) -> Result<(), ClientError> {
-        let recipients = next.participants_to_notify(event).into_iter();
-        let copies: Vec<_> = recipients.map(|name| self.copy_path(name, key)).collect();
+        let copies: Vec<_> = next
+            .participants_to_notify(event)
+            .into_iter()
+            .map(|name| self.copy_path(name, key))
+            .collect();
         let mut reads = self.client.multi_read();
         let read: Vec<_> = copies.iter().map(|copy| reads.get_data(copy)).collect();
         let results = reads.commit().await?;
-        let (mut nodes, encode) = (Vec::new(), next.encoder());
+        let mut nodes = Vec::new();
+        let encode = next.encoder();
         for (copy, read) in copies.iter().zip(read) {
             match results.get(read) {
-                Ok(node) => nodes.push((copy, encode(&Record::split(&node.data).1))),
+                Ok(node) => {
+                    let (_, data) = Record::split(&node.data);
+                    nodes.push((copy, encode(&data)));
+                }
                 // The participant was shut down permanently, and an operator deleted its copy.
                 Err(error) if error.is_no_node() => {}
                 Err(error) => return Err(error),

@@ -62,18 +62,28 @@ pub(crate) enum CommitProof<'p> {
 }
 
 impl CommitProof<'_> {
-    /// Returns whether the transaction committed, or `None` if that can no longer be determined.
-    async fn is_committed(self, client: &Client) -> Result<Option<bool>, Error> {
+    /// Returns whether the transaction committed, if that can still be determined.
+    async fn outcome(self, client: &Client) -> Result<Outcome, Error> {
         let (Self::Deletes(path, _) | Self::Version { path, .. }) = self;
         // Sync first, because the lost request may have gone through another server.
         let connection = ConnectionMonitor::new(client);
         connection.sync(client, path.as_path()).await?;
+        let done_if = |is_done| {
+            if is_done {
+                Outcome::Done
+            } else {
+                Outcome::NotDone
+            }
+        };
         Ok(match (self, client.exists(path).send().await?) {
             // Another task in this session may have re-created the node.
-            (Self::Deletes(_, czxid), found) => Some(found.is_none_or(|stat| stat.czxid != czxid)),
-            (Self::Version { version, .. }, Some(stat)) => Some(stat.version >= version),
+            (Self::Deletes(_, czxid), found) => {
+                done_if(found.is_none_or(|stat| stat.czxid != czxid))
+            }
+            (Self::Version { version, .. }, Some(stat)) => done_if(stat.version >= version),
             // If another client deleted the node, the outcome cannot be determined.
-            (Self::Version { is_created, .. }, None) => (!is_created).then_some(false),
+            (Self::Version { is_created, .. }, None) if is_created => Outcome::Unknown,
+            (Self::Version { .. }, None) => Outcome::NotDone,
         })
     }
 }
@@ -105,10 +115,10 @@ pub(crate) async fn commit(
         };
         let error = failed.error();
         if error.outcome() == Outcome::Unknown {
-            match proof.is_committed(client).await {
-                Ok(Some(true)) => return Ok(None),
-                Ok(Some(false)) => {}
-                Ok(None) | Err(_) => return Err(failed),
+            match proof.outcome(client).await {
+                Ok(Outcome::Done) => return Ok(None),
+                Ok(Outcome::NotDone) => {}
+                Ok(Outcome::Unknown) | Err(_) => return Err(failed),
             }
         } else if error.code() != Some(ErrorCode::NOT_READ_ONLY)
             || ConnectionMonitor::new(client).wait_connected().await == ConnectionState::Closed
@@ -153,9 +163,15 @@ fn may_succeed_later(error: &Error) -> bool {
 struct Pool {
     transactions: Semaphore,
     last_admission: Mutex<Instant>,
-    /// The reusable markers, least recently used first, each with the id of the [`CommitMarkers`]
-    /// that used it last. That handle removes the marker on drop.
-    markers: Mutex<VecDeque<(Arc<Marker>, Uuid)>>,
+    /// The reusable markers, least recently used first.
+    markers: Mutex<VecDeque<PooledMarker>>,
+}
+
+#[derive(Debug)]
+struct PooledMarker {
+    marker: Arc<Marker>,
+    /// The id of the [`CommitMarkers`] that used the marker last. That handle removes it on drop.
+    last_user: Uuid,
 }
 
 impl Default for Pool {
@@ -232,8 +248,12 @@ impl Marker {
             // The caller's operations go first, because they may create the marker's parent.
             build(multi);
             match number {
-                0 => _ = multi.create(path, "").mode(CreateMode::Ephemeral),
-                _ => _ = multi.set_data(path, "").version(number - 1),
+                0 => {
+                    multi.create(path, "").mode(CreateMode::Ephemeral);
+                }
+                _ => {
+                    multi.set_data(path, "").version(number - 1);
+                }
             }
         };
         let proof = CommitProof::Version {
@@ -258,9 +278,10 @@ impl Marker {
         } else {
             state.is_retired = true;
         }
-        match is_not_done && (is_unusable || may_succeed_later(error)) {
-            true => Ok(false),
-            false => Err(error.clone()),
+        if is_not_done && (is_unusable || may_succeed_later(error)) {
+            Ok(false)
+        } else {
+            Err(error.clone())
         }
     }
 }
@@ -337,7 +358,10 @@ impl CommitMarkers {
         loop {
             let Some(session) = connection.wait_connected().await.session() else {
                 // The client is closed, so this fails with an error that explains why.
-                commit_unmarked(&self.client, |multi| _ = multi.check(&self.parent)).await?;
+                commit_unmarked(&self.client, |multi| {
+                    multi.check(&self.parent);
+                })
+                .await?;
                 continue;
             };
             let marker = self.take_marker(session);
@@ -363,11 +387,14 @@ impl CommitMarkers {
     /// Picks a marker from the pool, or adds one.
     fn take_marker(&self, session: SessionId) -> Arc<Marker> {
         let mut markers = self.pool.markers.lock();
-        markers.retain(|(it, _)| it.session == session && !it.state.lock().is_retired);
-        let is_ours =
-            |&index: &usize| markers[index].0.path.parent() == Some(self.server_parent.as_path());
+        markers.retain(|PooledMarker { marker, .. }| {
+            marker.session == session && !marker.state.lock().is_retired
+        });
+        let is_ours = |&index: &usize| {
+            markers[index].marker.path.parent() == Some(self.server_parent.as_path())
+        };
         let ours: Vec<_> = (0..markers.len()).filter(is_ours).collect();
-        let is_idle = |&&index: &&usize| Arc::strong_count(&markers[index].0) == 1;
+        let is_idle = |&&index: &&usize| Arc::strong_count(&markers[index].marker) == 1;
         // Sharing the least recently used marker keeps its transactions far apart, so that threads
         // rarely send them out of order.
         let shared = ours
@@ -375,8 +402,11 @@ impl CommitMarkers {
             .filter(|_| ours.len() >= MAX_MARKERS_PER_PARENT);
         let reused = ours.iter().rfind(is_idle).or(shared);
         let reused = reused.and_then(|&index| markers.remove(index));
-        let marker = reused.map_or_else(|| self.new_marker(session), |(marker, _)| marker);
-        markers.push_back((Arc::clone(&marker), self.id));
+        let marker = reused.map_or_else(|| self.new_marker(session), |pooled| pooled.marker);
+        markers.push_back(PooledMarker {
+            marker: Arc::clone(&marker),
+            last_user: self.id,
+        });
         if markers.len() > MAX_POOLED_MARKERS {
             markers.pop_front();
         }
@@ -417,6 +447,6 @@ impl Drop for CommitMarkers {
         self.pool
             .markers
             .lock()
-            .retain(|(_, user)| *user != self.id);
+            .retain(|pooled| pooled.last_user != self.id);
     }
 }

@@ -17,10 +17,13 @@ use zk_proto::{ZPath, ZPathBuf};
 
 use crate::error::{Error, ErrorKind};
 
+/// The part of a request that is reserved for paths and ACLs.
+const REQUEST_OVERHEAD_BYTES: usize = 64 << 10;
+
 /// The maximum total size of the node data in a single request.
 ///
 /// This is the server's default frame size limit, minus an allowance for paths and ACLs.
-pub(crate) const MAX_DATA_BYTES: usize = DEFAULT_MAX_FRAME_BYTES - (64 << 10);
+pub(crate) const MAX_DATA_BYTES: usize = DEFAULT_MAX_FRAME_BYTES - REQUEST_OVERHEAD_BYTES;
 /// The wildcard that matches any node version.
 pub(crate) const ANY_VERSION: i32 = -1;
 
@@ -155,7 +158,9 @@ pub(crate) async fn read_named(
                 None => client.get_data(child_path(path, &name)).await,
             };
             match node {
-                Ok(node) => drop(found.insert(name, node)),
+                Ok(node) => {
+                    found.insert(name, node);
+                }
                 Err(error) if should_skip(&error) => {}
                 Err(error) => return Err(error),
             }
@@ -183,7 +188,7 @@ pub(crate) async fn check_unused(
 ) -> Result<(), Error> {
     let mut names = child_names(client, root).await?;
     names.retain(|name| !commit_marker::is_commit_marker(name));
-    let is_own = |name: &String| own.iter().any(|it| it.name() == Some(name));
+    let is_own = |name: &String| own.iter().any(|path| path.name() == Some(name));
     if names.is_empty() || names.iter().any(is_own) {
         return Ok(());
     }

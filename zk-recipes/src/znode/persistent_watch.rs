@@ -135,12 +135,14 @@ impl ManagedWatch {
     }
 
     fn register_later(&mut self) -> WatchState {
-        let (client, scope) = (self.client.clone(), self.scope.clone());
+        let client = self.client.clone();
+        let scope = self.scope.clone();
         let delay = self.backoff.next_delay();
         WatchState::registering(async move {
-            match pause(&client, delay).await {
-                true => register(client, scope).await,
-                false => Err(AttemptError::Closed),
+            if pause(&client, delay).await {
+                register(client, scope).await
+            } else {
+                Err(AttemptError::Closed)
             }
         })
     }
@@ -150,9 +152,10 @@ impl ManagedWatch {
 async fn register(client: Client, scope: WatchScope) -> Result<PersistentWatch, AttemptError> {
     loop {
         let watch = client.watch(&scope.path).buffer(scope.buffer);
-        let watch = match scope.recursive {
-            true => watch.recursive(),
-            false => watch,
+        let watch = if scope.recursive {
+            watch.recursive()
+        } else {
+            watch
         };
         match watch.send().await {
             Ok(watch) => return Ok(watch),
