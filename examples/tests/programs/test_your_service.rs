@@ -196,7 +196,8 @@ async fn frozen_leader_cancels_work() -> Result<(), Box<dyn std::error::Error>> 
 async fn minority_leader_stops_before_successor() -> Result<(), Box<dyn std::error::Error>> {
     let tick = Duration::from_secs(2); // As in production, which allows sessions of 40 s.
     let ensemble = ZkEnsemble::builder().tick_time(tick).start().await?;
-    let (minority, majority) = (ensemble.network(), ensemble.network());
+    let minority = ensemble.network();
+    let majority = ensemble.network();
     minority.disconnect_from(&[1, 2]);
     majority.disconnect_from(&[0]);
     let builder = Client::builder(ensemble.connect_string())?;
