@@ -62,7 +62,9 @@ mod windows {
     /// Fails if the handler cannot be installed.
     pub fn shutdown_signal() -> io::Result<impl Future<Output = ()>> {
         let mut interrupt = tokio::signal::windows::ctrl_c()?;
-        Ok(async move { _ = interrupt.recv().await })
+        Ok(async move {
+            interrupt.recv().await;
+        })
     }
 
     pub(crate) fn send_signal(_child: &Child, _signal: Signal) -> io::Result<()> {

@@ -31,6 +31,8 @@ use zk_server_lite::ZkServer;
 /// production, allow for a caller that is reconnecting to ZooKeeper: use the session timeout.
 const DRAIN: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The number of calls that can queue for the balancer.
+const MAX_BUFFERED_CALLS: usize = 1024;
 
 type BalancedChannel = BoxCloneService<Request<Body>, Response<Body>, tonic::Status>;
 
@@ -43,7 +45,7 @@ fn balanced_channel(instances: &ServiceCache) -> BalancedChannel {
         Some(PendingRequests::new(channel, CompleteOnResponse::default()))
     });
     // The buffer lets many tasks share the balancer.
-    let balancer = Buffer::new(Balance::new(endpoints), 1024);
+    let balancer = Buffer::new(Balance::new(endpoints), MAX_BUFFERED_CALLS);
     BoxCloneService::new(balancer.map_err(tonic::Status::from_error))
 }
 
@@ -63,12 +65,13 @@ impl Instance {
         let (shutdown, is_shut_down) = oneshot::channel();
         let called = Arc::new(Notify::new());
         let on_call = Arc::clone(&called);
+        let (_, health_service) = tonic_health::server::health_reporter();
         let server = Server::builder()
             .layer(InterceptorLayer::new(move |request| {
                 on_call.notify_one();
                 Ok(request)
             }))
-            .add_service(tonic_health::server::health_reporter().1)
+            .add_service(health_service)
             .serve_with_incoming_shutdown(
                 TcpIncoming::from(listener).with_nodelay(Some(true)),
                 async { is_shut_down.await.unwrap_or_default() },
@@ -76,9 +79,12 @@ impl Instance {
         let server = tokio::spawn(server);
 
         let discovery = ServiceDiscovery::new(&Client::connect(hosts).await?, "/services")?;
-        let instance = ServiceInstance::builder("health").id(id);
-        let instance = instance.address(address.ip().to_string());
-        let registration = discovery.register(instance.port(address.port()).build())?;
+        let instance = ServiceInstance::builder("health")
+            .id(id)
+            .address(address.ip().to_string())
+            .port(address.port())
+            .build();
+        let registration = discovery.register(instance)?;
         registration.wait_created().await?;
         Ok(Self {
             registration,
@@ -123,7 +129,8 @@ async fn rolling_restart<F: Future<Output = Result<(), BoxError>>>(
     let client = Client::connect(&hosts).await?;
     let cache = ServiceDiscovery::new(&client, "/services")?.cache("health")?;
     let channel = balanced_channel(&cache);
-    let (mut callers, mut counts) = (JoinSet::new(), Vec::new());
+    let mut callers = JoinSet::new();
+    let mut counts = Vec::new();
     for _ in 0..4 {
         let (calls, count) = watch::channel(0);
         callers.spawn(keep_calling(channel.clone(), calls));

@@ -24,7 +24,8 @@ fn main() -> Result<(), BoxError> {
         let mutex = InterProcessMutex::new(client, "/examples/blocking/lock")?;
         // Threads that share a mutex queue up, as processes do.
         for _ in 0..2 {
-            let (client, mutex) = (client.clone(), mutex.clone());
+            let client = client.clone();
+            let mutex = mutex.clone();
             workers.push(thread::spawn(move || add_two(&client, &mutex)));
         }
     }

@@ -17,7 +17,8 @@ const LIMITS: &str = "/examples/limits";
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
     let server = Server::from_args().await?;
-    let (service, operator) = (server.client().await?, server.client().await?);
+    let service = server.client().await?;
+    let operator = server.client().await?;
     if operator.exists(LIMITS).await?.is_some() {
         operator.delete(LIMITS).with_children().await?;
     }
@@ -75,7 +76,8 @@ fn text(data: &[u8]) -> String {
 /// Returns once the cache is up to date and contains a node named `last`. The operator creates that
 /// node after making all other changes.
 async fn follow(limits: CuratorCache) -> Result<BTreeMap<String, String>, BoxError> {
-    let (mut changes, mut known) = (limits.changes(), BTreeMap::new());
+    let mut changes = limits.changes();
+    let mut known = BTreeMap::new();
     let mut is_live = false;
     while !is_live || !known.contains_key("last") {
         let change = changes.next().await.ok_or("the cache was closed")??;

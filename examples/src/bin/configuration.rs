@@ -30,7 +30,8 @@ struct Settings {
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
     let server = Server::from_args().await?;
-    let (client, operator) = (server.client().await?, server.client().await?);
+    let client = server.client().await?;
+    let operator = server.client().await?;
     if operator.exists(PATH).await?.is_some() {
         operator.delete(PATH).with_children().await?;
     }

@@ -32,8 +32,9 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 async fn main() -> Result<(), BoxError> {
     let server = Server::from_args().await?;
     let client = server.client().await?;
-    let greeter = ServiceDiscovery::new(&client, SERVICES)?.provider("greeter");
-    let greeter = greeter.start()?;
+    let greeter = ServiceDiscovery::new(&client, SERVICES)?
+        .provider("greeter")
+        .start()?;
     let mut initial = Vec::new();
     for id in ["ada", "ben", "cleo"] {
         initial.push(Instance::start(&server, id).await?);
@@ -129,9 +130,10 @@ async fn greeting(instance: &ServiceInstance) -> io::Result<String> {
     let mut stream = TcpStream::connect((host, port)).await?;
     let mut id = String::new();
     stream.read_to_string(&mut id).await?;
-    match id.is_empty() {
-        true => Err(io::ErrorKind::UnexpectedEof.into()),
-        false => Ok(id),
+    if id.is_empty() {
+        Err(io::ErrorKind::UnexpectedEof.into())
+    } else {
+        Ok(id)
     }
 }
 
@@ -155,8 +157,8 @@ impl Instance {
             }
         });
         let client = server.client().await?;
-        let instance = ServiceInstance::builder("greeter").id(id);
-        let instance = instance
+        let instance = ServiceInstance::builder("greeter")
+            .id(id)
             .address(address.ip().to_string())
             .port(address.port());
         let registration = ServiceDiscovery::new(&client, SERVICES)?.register(instance.build())?;

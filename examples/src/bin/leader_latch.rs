@@ -72,7 +72,8 @@ async fn main() -> Result<(), BoxError> {
         _ => return Err("usage: leader_latch [--connect HOST:PORT]".into()),
     };
 
-    let (tokens, mut replicas) = (Arc::default(), JoinSet::new());
+    let tokens = Arc::default();
+    let mut replicas = JoinSet::new();
     for id in ["web-1", "web-2", "web-3"] {
         replicas.spawn(replica(hosts.clone(), id, Arc::clone(&tokens)));
     }

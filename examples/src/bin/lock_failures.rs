@@ -177,7 +177,8 @@ impl Contender {
     /// Joins the lock queue, then spawns a task that waits to acquire the lock.
     async fn enqueue(&self) -> Result<Waiter, BoxError> {
         self.recorder.record(self.name, Event::Queued);
-        let (recorder, name) = (Arc::clone(&self.recorder), self.name);
+        let recorder = Arc::clone(&self.recorder);
+        let name = self.name;
         let task = enqueue(&self.client, &self.mutex, move |guard| {
             let token = guard.fencing_token().get();
             recorder.record(name, Event::Granted { token });

@@ -52,7 +52,8 @@ async fn transfer(client: Client, from: usize, to: usize) -> Result<(), BoxError
     for amount in 1..=10 {
         let guard = locks.acquire().await?;
         let moved = async {
-            let (source, target) = (balance(&client, from).await?, balance(&client, to).await?);
+            let source = balance(&client, from).await?;
+            let target = balance(&client, to).await?;
             client
                 .set_data(ACCOUNTS[from], (source - amount).to_string())
                 .await?;

@@ -10,37 +10,56 @@ use tokio::sync::watch;
 use zk_recipes::partitions::Partitioner;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
-/// The worker that is processing each shard, and its fencing token.
-type Owners = BTreeMap<String, (&'static str, u64)>;
+/// The owner of each shard.
+type Owners = BTreeMap<String, Owner>;
+
+const SHARDS: usize = 12;
+
+/// The worker that is processing a shard, and its fencing token.
+#[derive(Clone, PartialEq)]
+struct Owner {
+    worker: &'static str,
+    token: u64,
+}
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
     let server = Server::from_args().await?;
     let owners = watch::Sender::new(Owners::new());
     let join = async |id: &'static str| -> Result<Partitioner, BoxError> {
-        let (client, owners) = (server.client().await?, owners.clone());
-        let shards = (0..12).map(|n| format!("shard-{n:02}"));
+        let client = server.client().await?;
+        let owners = owners.clone();
+        let shards = (0..SHARDS).map(|n| format!("shard-{n:02}"));
         let builder = Partitioner::builder(&client, "/examples/partitions", shards);
         Ok(builder.id(id).start(async move |shard| {
-            let (name, token) = (shard.name(), shard.fencing_token().get());
-            owners.send_modify(|owners| _ = owners.insert(name.to_owned(), (id, token)));
+            let name = shard.name();
+            let owner = Owner {
+                worker: id,
+                token: shard.fencing_token().get(),
+            };
+            owners.send_modify(|owners| {
+                owners.insert(name.to_owned(), owner);
+            });
             // Process the shard until it is reassigned. The next owner waits for this task.
             shard.cancellation_token().cancelled().await;
-            owners.send_modify(|owners| _ = owners.remove(name));
+            owners.send_modify(|owners| {
+                owners.remove(name);
+            });
             Ok::<_, std::io::Error>(())
         })?)
     };
     let balanced = async |workers: &[&str]| -> Result<Owners, BoxError> {
-        let share = |all: &Owners, id| all.values().filter(|owner| owner.0 == id).count();
+        let share = |all: &Owners, id| all.values().filter(|owner| owner.worker == id).count();
         let is_even = |all: &Owners| {
             workers
                 .iter()
-                .all(|id| share(all, *id) == 12 / workers.len())
+                .all(|id| share(all, *id) == SHARDS / workers.len())
         };
         Ok(owners.subscribe().wait_for(is_even).await?.clone())
     };
 
-    let (ada, bob) = (join("ada").await?, join("bob").await?);
+    let ada = join("ada").await?;
+    let bob = join("bob").await?;
     let before = balanced(&["ada", "bob"]).await?;
     let eve = join("eve").await?;
     balanced(&["ada", "bob", "eve"]).await?;

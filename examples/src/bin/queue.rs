@@ -56,9 +56,12 @@ async fn main() -> Result<(), BoxError> {
     let jobs: BTreeSet<Bytes> = (0..10).map(|n| format!("{n}.png").into()).collect();
     queue.put_all(jobs.clone()).await?;
 
-    let (done, mut workers) = (watch::Sender::new(BTreeSet::new()), JoinSet::new());
+    let done = watch::Sender::new(BTreeSet::new());
+    let mut workers = JoinSet::new();
     for id in 1..=2 {
-        let (client, jobs, done) = (server.client().await?, jobs.clone(), done.clone());
+        let client = server.client().await?;
+        let jobs = jobs.clone();
+        let done = done.clone();
         workers.spawn(async move {
             let resize = async |job: Bytes| {
                 println!("worker {id} resizes {}", String::from_utf8_lossy(&job));

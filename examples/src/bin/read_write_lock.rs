@@ -52,7 +52,9 @@ async fn publish(client: &Client, version: u32) -> Result<(), Error> {
                 let create = client.create(part, version.to_string());
                 create.with_parents().await?;
             }
-            written => drop(written?),
+            written => {
+                written?;
+            }
         }
     }
     Ok(())

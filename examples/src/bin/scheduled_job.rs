@@ -24,12 +24,14 @@ async fn main() -> Result<(), BoxError> {
     }
     let reports = watch::Sender::new(Vec::<Timestamp>::new());
     let start_replica = async |id: String| -> Result<ScheduledJob, BoxError> {
-        let (client, reports) = (server.client().await?, reports.clone());
+        let client = server.client().await?;
+        let reports = reports.clone();
         // Or, for example, `Schedule::cron("30 2 * * *", "Europe/Berlin")`.
         let schedule = Schedule::every(PERIOD)?;
         let builder = ScheduledJob::builder(&client, PATH, schedule, Guarantee::AtLeastOnce);
         Ok(builder.id(&id).start(async move |run| {
-            let (period, token) = (run.scheduled_time(), run.fencing_token());
+            let period = run.scheduled_time();
+            let token = run.fencing_token();
             if reports.borrow().len() == 2 && run.attempt() == 1 {
                 println!("{id} fails to write the report for {period}");
                 return Err("the database is down");
@@ -40,7 +42,8 @@ async fn main() -> Result<(), BoxError> {
         })?)
     };
 
-    let (mut replica, mut written) = (start_replica("web-0".into()).await?, reports.subscribe());
+    let mut replica = start_replica("web-0".into()).await?;
+    let mut written = reports.subscribe();
     for version in 1..=3 {
         let new = start_replica(format!("web-{version}")).await?;
         written.wait_for(|all| all.len() >= version * 2).await?;

@@ -157,7 +157,8 @@ async fn report_health(
     client: &Client,
     selector: &LeaderSelector,
 ) -> Result<(), BoxError> {
-    let (mut terms, mut connection) = (selector.state_changes(), client.state_changes());
+    let mut terms = selector.state_changes();
+    let mut connection = client.state_changes();
     loop {
         let health = match selector.state() {
             _ if !client.state().is_connected() => "disconnected",

@@ -123,9 +123,15 @@ async fn serve(service: Service, hosts: &str, store: PathBuf, args: &Args) -> Re
     match service {
         Service::Stock => stock::run(&client, store).await,
         Service::Orders => {
-            let order = (args.order.clone(), args.apples);
             let vote_timeout = Duration::from_millis(args.vote_timeout);
-            orders::run(&client, store, order, vote_timeout).await
+            orders::run(
+                &client,
+                store,
+                args.order.clone(),
+                args.apples,
+                vote_timeout,
+            )
+            .await
         }
     }
 }
@@ -270,14 +276,13 @@ impl Shop {
                 .map(drop))
         })
         .await?;
-        let [orders, stock] = [Service::Orders, Service::Stock].map(|service| {
+        let entry = |service| {
             let store = Store::open(&self.store(service));
             store.map(|store| store.entries().remove(&order.id))
-        });
-        let (orders, stock) = (
-            orders?.ok_or("the order is missing from the order service's store")?,
-            stock?,
-        );
+        };
+        let orders =
+            entry(Service::Orders)?.ok_or("the order is missing from the order service's store")?;
+        let stock = entry(Service::Stock)?;
         let sold = stock.as_ref().and_then(|stock| stock.strip_prefix("sold "));
         let agree = match orders.strip_prefix("accepted ") {
             Some(apples) => sold == Some(apples),

@@ -14,7 +14,8 @@ use super::{BoxError, PATH, crash_point};
 pub(crate) async fn run(
     client: &Client,
     store: Store,
-    (id, apples): (String, u32),
+    id: String,
+    apples: u32,
     vote_timeout: Duration,
 ) -> Result<(), BoxError> {
     store.update(|orders| {

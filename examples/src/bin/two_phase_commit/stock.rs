@@ -50,7 +50,10 @@ fn reserve(stock: &mut BTreeMap<String, String>, id: &str, apples: u32) -> Resul
     if stock.contains_key(id) {
         return Ok(());
     }
-    let taken = |entry: &String| entry.split_once(' ')?.1.parse::<u32>().ok();
+    let taken = |entry: &String| {
+        let (_, count) = entry.split_once(' ')?;
+        count.parse::<u32>().ok()
+    };
     let left = APPLES - stock.values().filter_map(taken).sum::<u32>();
     if left < apples {
         return Err(format!("only {left} apples in stock"));
