@@ -32,8 +32,10 @@ pub(super) fn balance<'a>(
     }
 
     // Members with the same list usually share one set, which is then scanned only once.
-    let lists = members.iter().map(|member| member.offered);
-    let lists: BTreeMap<_, _> = lists.map(|list| (std::ptr::from_ref(list), list)).collect();
+    let lists: BTreeMap<_, _> = members
+        .iter()
+        .map(|member| (std::ptr::from_ref(member.offered), member.offered))
+        .collect();
     let offered: BTreeSet<_> = lists.into_values().flatten().collect();
     // Strict turns would give each of two members one kind of `0-in`, `0-out`, `1-in` and so on.
     let mut ties = fastrand::Rng::with_seed(0);

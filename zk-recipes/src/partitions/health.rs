@@ -20,6 +20,8 @@ const MIN_FAILURES: u32 = 3;
 const MIN_STREAK: Duration = Duration::from_secs(10);
 /// A task that runs for this long ends the streak.
 const HEALTHY_AFTER: Duration = Duration::from_secs(300);
+/// A task counts as recovered once it has run this many times as long as the last one that failed.
+const RECOVERY_FACTOR: u32 = 2;
 const MAX_MESSAGE_CHARS: usize = 200;
 
 /// The failing partitions of a member, with their errors.
@@ -46,7 +48,11 @@ impl Health {
         Self {
             name,
             failing,
-            min_streak: MIN_STREAK * u32::from(!has_failed_before),
+            min_streak: if has_failed_before {
+                Duration::ZERO
+            } else {
+                MIN_STREAK
+            },
             streak: Mutex::default(),
         }
     }
@@ -57,7 +63,8 @@ impl Health {
         task: impl Future<Output = Result<(), JobFailure>>,
         cancellation: &CancellationToken,
     ) -> Result<(), JobFailure> {
-        let (mut task, started) = (pin!(task), Instant::now());
+        let mut task = pin!(task);
+        let started = Instant::now();
         let mut task = std::future::poll_fn(|cx| {
             let poll = catch_unwind(AssertUnwindSafe(|| task.as_mut().poll(cx)));
             match &poll {
@@ -70,7 +77,7 @@ impl Health {
         });
         let streak = *self.streak.lock();
         if let Some(streak) = streak {
-            let recovery = (streak.last_task * 2).clamp(MIN_STREAK, HEALTHY_AFTER);
+            let recovery = (streak.last_task * RECOVERY_FACTOR).clamp(MIN_STREAK, HEALTHY_AFTER);
             match timeout(recovery, &mut task).await {
                 Ok(result) => return result,
                 Err(_) => self.clear(),
@@ -83,21 +90,22 @@ impl Health {
         let mut streak = self.streak.lock();
         let earlier = streak.filter(|_| last_task < HEALTHY_AFTER);
         let streak = streak.insert(Streak {
-            failures: earlier.map_or(1, |it| it.failures.saturating_add(1)),
-            started: earlier.map_or_else(Instant::now, |it| it.started),
+            failures: earlier.map_or(1, |earlier| earlier.failures.saturating_add(1)),
+            started: earlier.map_or_else(Instant::now, |earlier| earlier.started),
             last_task,
         });
         if streak.failures >= MIN_FAILURES && streak.started.elapsed() >= self.min_streak {
-            let (name, message) = (self.name.clone(), shorten(message, MAX_MESSAGE_CHARS));
+            let name = self.name.clone();
+            let message = shorten(message, MAX_MESSAGE_CHARS);
             // A new message alone is not worth a write.
             self.failing
-                .send_if_modified(|it| it.insert(name, message).is_none());
+                .send_if_modified(|failing| failing.insert(name, message).is_none());
         }
     }
 
     fn clear(&self) {
         self.failing
-            .send_if_modified(|it| it.remove(&self.name).is_some());
+            .send_if_modified(|failing| failing.remove(&self.name).is_some());
     }
 }
 

@@ -83,7 +83,8 @@ pub(super) struct Report {
 impl Report {
     /// Encodes a member's node, with as many of the `failing` partitions as fit.
     pub(super) fn encode(&self, failing: &BTreeMap<String, String>, list: &[u8]) -> Vec<u8> {
-        let (mut report, mut bytes) = (self.clone(), list.len());
+        let mut report = self.clone();
+        let mut bytes = list.len();
         for (index, (name, message)) in failing.iter().enumerate() {
             let message = if index < MAX_MESSAGES { message } else { "" };
             bytes += encode(&(name, message)).len();

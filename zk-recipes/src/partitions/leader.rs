@@ -54,22 +54,23 @@ struct Nodes {
 /// Rebalances after every change, until the client is closed or a request fails.
 pub(super) async fn lead(client: &Client, paths: &Paths, guard: &Guard) -> Result<(), Error> {
     let cache = |path| CuratorCache::builder(client, path).max_depth(1).start();
-    let (members, shares, set) = (
-        cache(&paths.members)?,
-        cache(&paths.assignments)?,
-        cache(&paths.set)?,
-    );
+    let members = cache(&paths.members)?;
+    let shares = cache(&paths.assignments)?;
+    let set = cache(&paths.set)?;
     let mut changes = select_all([&members, &shares, &set].map(CuratorCache::changes));
     let mut levels = telemetry::partitions::group_levels(paths.root.as_path());
     // Deadlines outlast a leader, so they use the ensemble's clock, which only a write reveals.
     let stat = client.set_data(&paths.leader, "").idempotent().await?;
-    let (start, started) = (stat.mtime.max(0).cast_unsigned(), Instant::now());
+    let start_ms = stat.mtime.max(0).cast_unsigned();
+    let started = Instant::now();
     loop {
         tokio::try_join!(members.sync(), shares.sync(), set.sync())?;
         // The snapshots below include these changes.
         while let Some(Some(_)) = changes.next().now_or_never() {}
-        let members = members.children(&paths.members).into_iter();
-        let (members, duplicates) = members.partition(|node| member_id(node.name()).is_some());
+        let (members, duplicates) = members
+            .children(&paths.members)
+            .into_iter()
+            .partition(|node| member_id(node.name()).is_some());
         let mut nodes = Nodes {
             members,
             duplicates,
@@ -77,7 +78,7 @@ pub(super) async fn lead(client: &Client, paths: &Paths, guard: &Guard) -> Resul
             set: set.get(&paths.set),
         };
         nodes.shares.retain(|node| member_id(node.name()).is_some());
-        let now = start + started.elapsed().as_millis() as u64;
+        let now = start_ms + started.elapsed().as_millis() as u64;
         let (writes, deadline) = round(client, paths, &nodes, now, &mut levels);
         let commit = async {
             if !writes.is_empty() && shares.get(&paths.assignments).is_none() {
@@ -93,7 +94,9 @@ pub(super) async fn lead(client: &Client, paths: &Paths, guard: &Guard) -> Resul
             result => result?,
         }
         // If a stream ends or fails, so does the next sync.
-        let wait = deadline.map_or(Duration::MAX, |it| Duration::from_millis(it - now));
+        let wait = deadline.map_or(Duration::MAX, |deadline| {
+            Duration::from_millis(deadline - now)
+        });
         drop(timeout(wait, changes.next()).await);
     }
 }
@@ -110,41 +113,54 @@ fn round(
         |node: &CachedNode| Some((node.name().to_owned(), parse(client, node, node.data())?));
     let old: Shares = nodes.shares.iter().filter_map(share).collect();
     // While the stored set is invalid, no partition is added or removed.
-    let assigned = || old.values().flat_map(|it| it.partitions.clone()).collect();
+    let assigned = || {
+        old.values()
+            .flat_map(|share| share.partitions.clone())
+            .collect()
+    };
     let set = nodes
         .set
         .as_ref()
         .map(|node| parse(client, node, node.data()).unwrap_or_else(assigned));
     let mut lists = BTreeMap::<_, Option<Names>>::new();
-    for node in nodes.members.iter().filter(|_| set.is_none()) {
-        let (_, list) = split_member(node.data());
-        lists
-            .entry(list)
-            .or_insert_with(|| parse(client, node, list));
+    if set.is_none() {
+        for node in &nodes.members {
+            let (_, list) = split_member(node.data());
+            lists
+                .entry(list)
+                .or_insert_with(|| parse(client, node, list));
+        }
     }
-    let duplicates = nodes
+    let duplicates: Vec<_> = nodes
         .duplicates
         .iter()
-        .filter_map(|it| parse_duplicate(it.name()));
-    let (duplicates, nothing) = (Vec::from_iter(duplicates), Names::new());
-    let members = nodes.members.iter().filter_map(|node| {
-        let (report, list) = split_member(node.data());
-        let list_bytes = nodes.set.as_ref().map_or(list.len(), |it| it.data().len());
-        let report: Report = parse(client, node, report)?;
-        let duplicates = duplicates.iter().filter(|(name, _)| name == node.name());
-        let live = Live {
-            offered: match (&set, report.uses_stored_set) {
-                (Some(set), true) => set,
-                (None, false) => lists[list].as_ref()?,
-                _ => &nothing,
-            },
-            report,
-            duplicates: duplicates.map(|(_, incarnation)| *incarnation).collect(),
-            room: MAX_DATA_BYTES.saturating_sub(list_bytes),
-        };
-        Some((node.name(), live))
-    });
-    let members: Members<'_> = members.collect();
+        .filter_map(|node| parse_duplicate(node.name()))
+        .collect();
+    let nothing = Names::new();
+    let members: Members<'_> = nodes
+        .members
+        .iter()
+        .filter_map(|node| {
+            let (report, list) = split_member(node.data());
+            let list_bytes = nodes
+                .set
+                .as_ref()
+                .map_or(list.len(), |set| set.data().len());
+            let report: Report = parse(client, node, report)?;
+            let duplicates = duplicates.iter().filter(|(name, _)| name == node.name());
+            let live = Live {
+                offered: match (&set, report.uses_stored_set) {
+                    (Some(set), true) => set,
+                    (None, false) => lists[list].as_ref()?,
+                    _ => &nothing,
+                },
+                report,
+                duplicates: duplicates.map(|(_, incarnation)| *incarnation).collect(),
+                room: MAX_DATA_BYTES.saturating_sub(list_bytes),
+            };
+            Some((node.name(), live))
+        })
+        .collect();
     let new = plan(&members, &old, set.as_ref(), now);
     let assigned = new.values().map(|share| share.partitions.len()).sum();
     let expected = set.as_ref().map_or(assigned, Names::len);
@@ -161,14 +177,19 @@ fn round(
     levels.crash_loops.set(crash_loops as u64);
     log_crash_loops(paths, &old, &new);
 
-    let versions = nodes.shares.iter().map(|it| (it.name(), it.stat().version));
-    let versions: BTreeMap<_, _> = versions.collect();
+    let versions: BTreeMap<_, _> = nodes
+        .shares
+        .iter()
+        .map(|node| (node.name(), node.stat().version))
+        .collect();
     let changed = new.keys().filter(|id| old.get(*id) != new.get(*id));
     let removed = versions.keys().copied().filter(|id| !new.contains_key(*id));
     let writes = changed.map(String::as_str).chain(removed).map(|id| {
-        let names = new.get(id).into_iter().flat_map(|it| &it.partitions);
-        let is_gained =
-            |name: &&String| old.get(id).is_none_or(|it| !it.partitions.contains(*name));
+        let names = new.get(id).into_iter().flat_map(|share| &share.partitions);
+        let is_gained = |name: &&String| {
+            old.get(id)
+                .is_none_or(|share| !share.partitions.contains(*name))
+        };
         Write {
             path: child_path(paths.assignments.as_path(), id),
             version: versions.get(id).copied(),
@@ -230,19 +251,25 @@ async fn commit(
     let overhead = client.root().as_str().len() + WRITE_OVERHEAD_BYTES;
     let mut writes = writes.into_iter().peekable();
     while writes.peek().is_some() {
-        let (mut multi, mut bytes, mut moves) = (guard.fenced_multi(), 0, 0);
+        let mut multi = guard.fenced_multi();
+        let mut bytes = 0;
+        let mut moves = 0;
         let size = |write: &Write| overhead + write.path.len() + write.data.len();
         while let Some(write) =
-            writes.next_if(|it| bytes == 0 || bytes + size(it) < MAX_BATCH_BYTES)
+            writes.next_if(|write| bytes == 0 || bytes + size(write) < MAX_BATCH_BYTES)
         {
             bytes += size(&write);
             moves += write.gained;
             match write.version {
-                None => _ = multi.create(write.path, write.data),
-                Some(version) if write.data.is_empty() => {
-                    _ = multi.delete(write.path).version(version)
+                None => {
+                    multi.create(write.path, write.data);
                 }
-                Some(version) => _ = multi.set_data(write.path, write.data).version(version),
+                Some(version) if write.data.is_empty() => {
+                    multi.delete(write.path).version(version);
+                }
+                Some(version) => {
+                    multi.set_data(write.path, write.data).version(version);
+                }
             }
         }
         multi.commit().await?;

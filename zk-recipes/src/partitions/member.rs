@@ -154,7 +154,9 @@ impl Member {
         while let Some(node) = cache.get(path) {
             let mut share: Assignment = decode(path.as_str(), node.data())?;
             // The leader may have yet to see this incarnation replace the previous one.
-            share.shut_down.retain(|it| *it == share.incarnation);
+            share
+                .shut_down
+                .retain(|incarnation| *incarnation == share.incarnation);
             share.shut_down.push(self.report.incarnation.clone());
             let write = self.client.set_data(path, encode(&share));
             match write.version(node.stat().version).await {
@@ -204,15 +206,16 @@ impl Member {
                 _ => return Error::new(self.paths.root.as_str(), ErrorKind::Closed),
             }
             let node = share.get(share.path());
-            let share = match node.map(|it| decode::<Assignment>(it.path().as_str(), it.data())) {
-                Some(Ok(share)) if share.incarnation == self.report.incarnation => {
-                    self.on_assigned(&share, joined);
-                    share
-                }
-                // The leader reports and rewrites an invalid share.
-                Some(Err(_)) => continue,
-                _ => Assignment::default(),
-            };
+            let share =
+                match node.map(|node| decode::<Assignment>(node.path().as_str(), node.data())) {
+                    Some(Ok(share)) if share.incarnation == self.report.incarnation => {
+                        self.on_assigned(&share, joined);
+                        share
+                    }
+                    // The leader reports and rewrites an invalid share.
+                    Some(Err(_)) => continue,
+                    _ => Assignment::default(),
+                };
             if share.is_in_crash_loop() && !was_in_crash_loop {
                 tracing::warn!(
                     path = %self.paths.root,
@@ -232,8 +235,9 @@ impl Member {
                     let has_failed = share.loans.contains_key(name);
                     let health =
                         Arc::new(Health::new(name.clone(), self.failing.clone(), has_failed));
-                    let (member, task, stop) =
-                        (Arc::clone(self), task.clone(), shutdown.child_token());
+                    let member = Arc::clone(self);
+                    let task = task.clone();
+                    let stop = shutdown.child_token();
                     let own = move |term| member.own(health, term, task);
                     selectors.spawn(Arc::clone(self).contend(lock, &PARTITION, stop.clone(), own));
                     stop.drop_guard()
@@ -259,7 +263,8 @@ impl Member {
     ///
     /// Only this process can tell a duplicate from a restart, by being alive.
     async fn watch_node(&self, node: &PersistentNode, joined: &Joined) -> Infallible {
-        let (mut states, mut duplicate) = (node.state_changes(), None);
+        let mut states = node.state_changes();
+        let mut duplicate = None;
         let id = member_id(&self.name).unwrap_or_default();
         let name = duplicate_name(id, &self.report.incarnation);
         let path = child_path(self.paths.members.as_path(), &name);
@@ -312,7 +317,8 @@ impl Member {
             let context = "failed to remove an earlier incarnation from the election";
             self.client.report_background_error(context, error);
         }
-        let (member, election) = (Arc::clone(&self), self.paths.leader.clone());
+        let member = Arc::clone(&self);
+        let election = self.paths.leader.clone();
         self.contend(election, &COORDINATOR, stop, move |term| {
             member.rebalance(term)
         })
@@ -322,7 +328,8 @@ impl Member {
     /// Removes earlier incarnations from the election, because a dead leader would stall the group
     /// until its session expires. This is safe for a live one too, whose writes are fenced.
     async fn evict_predecessors(&self) -> Result<(), Error> {
-        let (client, election) = (with_unlimited_retry(&self.client), &self.paths.leader);
+        let client = with_unlimited_retry(&self.client);
+        let election = &self.paths.leader;
         for (name, node) in read_readable_children(&client, election.as_path()).await? {
             if node.data == self.name && node.stat.ephemeral_owner != client.session_id() {
                 client.delete_unique_in_background(join_path(election, &name)?.as_path());
@@ -392,11 +399,13 @@ impl Member {
         let Some(guard) = term.guard().filter(|_| !cancellation.is_cancelled()) else {
             return Ok(());
         };
-        let (name, running) = (&health.name, Arc::new(()));
+        let name = &health.name;
+        let running = Arc::new(());
         self.tasks
             .lock()
             .insert(name.clone(), Arc::downgrade(&running));
-        let (path, token) = (self.paths.root.as_path(), guard.fencing_token());
+        let path = self.paths.root.as_path();
+        let token = guard.fencing_token();
         let activity = telemetry::partitions::task(path, name, token.get());
         let partition = Partition {
             name: name.clone(),

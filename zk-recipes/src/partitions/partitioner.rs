@@ -29,6 +29,9 @@ use crate::znode::{check_limit, join_path};
 const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// How long a member must run its tasks to count as having stayed up.
 const MIN_UPTIME: Duration = Duration::from_secs(60);
+/// Added to [`MIN_UPTIME`]. It can take a session timeout to get a predecessor's locks, and another
+/// to see a crash.
+const MIN_UPTIME_SESSION_TIMEOUTS: u32 = 2;
 const MAX_ID_BYTES: usize = 256;
 
 /// One member of a group that divides named partitions among itself.
@@ -298,9 +301,8 @@ impl PartitionerBuilder {
                 return Err(Error::new(self.path, ErrorKind::InvalidArgument(reason)));
             }
         };
-        let millis = |it: Duration| it.as_millis().try_into().unwrap_or(u64::MAX);
-        // It can take a session timeout to get a predecessor's locks, and another to see a crash.
-        let min_uptime = MIN_UPTIME + self.client.session_timeout() * 2;
+        let millis = |duration: Duration| duration.as_millis().try_into().unwrap_or(u64::MAX);
+        let min_uptime = MIN_UPTIME + self.client.session_timeout() * MIN_UPTIME_SESSION_TIMEOUTS;
         let uses_stored_set = self.partitions.is_none();
         Ok(Member {
             list: encode_list(&self.path, &self.partitions.unwrap_or_default())?,

@@ -24,11 +24,14 @@ pub(super) fn plan(members: &Members<'_>, old: &Shares, set: Option<&Names>, now
     let (mut shares, departed): (Shares, Shares) = empty_shares(members, old, set.is_some(), now)
         .into_iter()
         .partition(|(_, share)| share.expires_at().is_none_or(|time| time > now));
-    let (mut placed, mut homes) = (BTreeMap::new(), BTreeMap::<&str, Names>::new());
+    let mut placed = BTreeMap::new();
+    let mut homes = BTreeMap::<&str, Names>::new();
     for (owner, share) in old {
         for name in &share.partitions {
-            let loan = share.loans.get(name);
-            let loan = loan.filter(|loan| shares.contains_key(&loan.home));
+            let loan = share
+                .loans
+                .get(name)
+                .filter(|loan| shares.contains_key(&loan.home));
             let home = loan.map_or(owner, |loan| &loan.home);
             if shares.contains_key(home)
                 && set.is_none_or(|set| set.contains(name))
@@ -42,18 +45,25 @@ pub(super) fn plan(members: &Members<'_>, old: &Shares, set: Option<&Names>, now
 
     let absent = homes.iter().filter(|(id, _)| !members.contains_key(*id));
     let nothing = Names::new();
-    let live = members.iter().map(|(id, member)| Member {
-        offered: member.offered,
-        assigned: homes.get(id).unwrap_or(&nothing),
-    });
+    let live: Vec<_> = members
+        .iter()
+        .map(|(id, member)| Member {
+            offered: member.offered,
+            assigned: homes.get(id).unwrap_or(&nothing),
+        })
+        .collect();
     let reserved = absent.clone().flat_map(|(_, names)| names).collect();
-    let balanced = members.keys().zip(balance(&Vec::from_iter(live), reserved));
+    let balanced = members.keys().zip(balance(&live, reserved));
     for (&home, names) in balanced.chain(absent.map(|(id, names)| (id, names.iter().collect()))) {
         // A new incarnation may have the fix.
         let has_restarted =
-            old.get(home).map(|it| &it.incarnation) != Some(&shares[home].incarnation);
+            old.get(home).map(|share| &share.incarnation) != Some(&shares[home].incarnation);
         for name in names {
-            let can_run = |id| members.get(id).is_none_or(|it| it.offered.contains(name));
+            let can_run = |id| {
+                members
+                    .get(id)
+                    .is_none_or(|member| member.offered.contains(name))
+            };
             match placed.get(name) {
                 Some(&(owner, Some(loan)))
                     if loan.home == home
@@ -63,8 +73,12 @@ pub(super) fn plan(members: &Members<'_>, old: &Shares, set: Option<&Names>, now
                 {
                     let mut loan = loan.clone();
                     loan.moved_at = loan.moved_at.min(now);
-                    let is_failing = members.get(owner).is_some_and(|it| it.fails(name));
-                    let [.., return_at, forget_at] = loan.deadlines();
+                    let is_failing = members.get(owner).is_some_and(|member| member.fails(name));
+                    let LoanDeadlines {
+                        return_at,
+                        forget_at,
+                        ..
+                    } = loan.deadlines();
                     if is_failing || now < return_at || !members.contains_key(home) {
                         assign(&mut shares, owner, name, Some(loan));
                     } else {
@@ -82,7 +96,18 @@ pub(super) fn plan(members: &Members<'_>, old: &Shares, set: Option<&Names>, now
 
 /// Returns the next time at which `shares` may have to change, even if no node does.
 pub(super) fn next_deadline(shares: &Shares, now: u64) -> Option<u64> {
-    let loans = shares.values().flat_map(|share| share.loans.values());
+    let loans = shares
+        .values()
+        .flat_map(|share| share.loans.values())
+        .flat_map(|loan| {
+            let LoanDeadlines {
+                tried_at,
+                move_at,
+                return_at,
+                forget_at,
+            } = loan.deadlines();
+            [tried_at, move_at, return_at, forget_at]
+        });
     let members = shares.values().flat_map(|share| {
         [
             share.expires_at(),
@@ -91,8 +116,10 @@ pub(super) fn next_deadline(shares: &Shares, now: u64) -> Option<u64> {
             share.crashes.loop_starts_at(),
         ]
     });
-    let deadlines = loans.flat_map(Loan::deadlines).chain(members.flatten());
-    deadlines.filter(|deadline| *deadline > now).min()
+    loans
+        .chain(members.flatten())
+        .filter(|deadline| *deadline > now)
+        .min()
 }
 
 /// Returns a share for each member that is live, within its rebalance delay, or may have crashed.
@@ -117,10 +144,10 @@ fn empty_shares(members: &Members<'_>, old: &Shares, has_set: bool, now: u64) ->
     for (&id, member @ Live { report, .. }) in members {
         let old = old.get(id);
         let share = Assignment {
-            shut_down: old.map(|it| it.shut_down.clone()).unwrap_or_default(),
+            shut_down: old.map(|old| old.shut_down.clone()).unwrap_or_default(),
             has_wrong_source: report.uses_stored_set != has_set,
             crashes: old
-                .map(|it| Crashes::of_live(it, member, now))
+                .map(|old| Crashes::of_live(old, member, now))
                 .unwrap_or_default(),
             incarnation: report.incarnation.clone(),
             rebalance_delay_ms: report.rebalance_delay_ms,
@@ -133,28 +160,38 @@ fn empty_shares(members: &Members<'_>, old: &Shares, has_set: bool, now: u64) ->
 
 /// Lends each failing partition that has stayed long enough to another member.
 fn move_failing(members: &Members<'_>, shares: &mut Shares, now: u64) {
+    // A member is broken if most of its partitions are failing on it, or have moved away.
     let is_broken = |id: &&str| {
-        let others = shares.iter().filter(|(owner, _)| owner != id);
-        let loans = others.flat_map(|(_, share)| share.loans.values());
-        let lent = loans.filter(|loan| loan.home == *id).count();
-        (lent + members[id].report.failing.len()) * 2 > lent + shares[*id].partitions.len()
+        let lent = shares
+            .iter()
+            .filter(|(owner, _)| owner != id)
+            .flat_map(|(_, share)| share.loans.values())
+            .filter(|loan| loan.home == *id)
+            .count();
+        let failed = lent + members[id].report.failing.len();
+        let total = lent + shares[*id].partitions.len();
+        failed * 2 > total
     };
     let broken: BTreeSet<_> = members.keys().copied().filter(is_broken).collect();
     // If a dependency is down, the last member to notice looks healthy. It therefore takes at most
     // an even share of partitions that are not yet known to work there.
-    let total: usize = shares.values().map(|it| it.partitions.len()).sum();
-    let (mut used, mut untried) = (BTreeMap::new(), BTreeMap::new());
+    let total: usize = shares.values().map(|share| share.partitions.len()).sum();
+    let mut used = BTreeMap::new();
+    let mut untried = BTreeMap::new();
     for (&id, member) in members {
-        let loans = shares[id].loans.iter().filter(|(_, loan)| loan.home != id);
-        let loans = loans.filter(|(name, it)| member.fails(name) || now < it.deadlines()[0]);
-        untried.insert(id, loans.count());
+        let untried_loans = shares[id]
+            .loans
+            .iter()
+            .filter(|(_, loan)| loan.home != id)
+            .filter(|(name, loan)| member.fails(name) || now < loan.deadlines().tried_at);
+        untried.insert(id, untried_loans.count());
         used.insert(id, encode(&shares[id].loans).len());
     }
     for (&owner, member) in members {
         for name in member.report.failing.keys() {
             let old = shares[owner].loans.get(name);
             if !shares[owner].partitions.contains(name)
-                || old.is_some_and(|loan| now < loan.deadlines()[1])
+                || old.is_some_and(|loan| now < loan.deadlines().move_at)
             {
                 continue;
             }
@@ -164,11 +201,12 @@ fn move_failing(members: &Members<'_>, shares: &mut Shares, now: u64) {
                 moved_at: now,
             };
             let bytes = encode(&(name, &loan)).len();
-            let able = members.iter().filter(|&(&id, it)| {
-                id != owner && it.offered.contains(name) && used[id] + bytes <= it.room
+            let able = members.iter().filter(|&(&id, other)| {
+                id != owner && other.offered.contains(name) && used[id] + bytes <= other.room
             });
             // It tries the best member first, and then each in turn.
-            let is_new = old.is_none_or(|it| owner == it.home && now >= it.deadlines()[2]);
+            let is_new =
+                old.is_none_or(|old| owner == old.home && now >= old.deadlines().return_at);
             let is_full = |id: &str| id != loan.home && untried[id] * members.len() >= total;
             let target = able.map(|(&id, _)| id).min_by_key(|&id| {
                 let is_broken = (is_new || loan.moves == 2) && broken.contains(id);
@@ -181,7 +219,9 @@ fn move_failing(members: &Members<'_>, shares: &mut Shares, now: u64) {
                 share.partitions.remove(name);
                 share.loans.remove(name);
                 *used.entry(target).or_default() += bytes;
-                *untried.entry(target).or_default() += usize::from(target != loan.home);
+                if target != loan.home {
+                    *untried.entry(target).or_default() += 1;
+                }
                 assign(shares, target, name, Some(loan));
             }
         }
@@ -191,7 +231,9 @@ fn move_failing(members: &Members<'_>, shares: &mut Shares, now: u64) {
 fn assign(shares: &mut Shares, owner: &str, name: &str, loan: Option<Loan>) {
     let share = shares.get_mut(owner).expect("every owner has a share");
     share.partitions.insert(name.to_owned());
-    share.loans.extend(loan.map(|loan| (name.to_owned(), loan)));
+    if let Some(loan) = loan {
+        share.loans.insert(name.to_owned(), loan);
+    }
 }
 
 impl Live<'_> {
@@ -206,11 +248,27 @@ impl Assignment {
     }
 }
 
+/// The times at which a [`Loan`] changes.
+struct LoanDeadlines {
+    /// From then on, the partition is known to work on its new member, unless it is failing.
+    tried_at: u64,
+    /// When it may move again if it is failing.
+    move_at: u64,
+    /// When it returns home if it works.
+    return_at: u64,
+    /// When its moves are forgotten.
+    forget_at: u64,
+}
+
 impl Loan {
-    /// Returns when the partition has been tried, may move on, returns home, and is forgotten.
-    fn deadlines(&self) -> [u64; 4] {
-        let stay = MIN_STAY_MS << self.moves.saturating_sub(1).min(MAX_DOUBLINGS);
-        let away = stay * RETURN_FACTOR;
-        [MIN_STAY_MS, stay, away, away + FORGET_AFTER_MS].map(|ms| self.moved_at.saturating_add(ms))
+    fn deadlines(&self) -> LoanDeadlines {
+        let stay_ms = MIN_STAY_MS << self.moves.saturating_sub(1).min(MAX_DOUBLINGS);
+        let away_ms = stay_ms * RETURN_FACTOR;
+        LoanDeadlines {
+            tried_at: self.moved_at.saturating_add(MIN_STAY_MS),
+            move_at: self.moved_at.saturating_add(stay_ms),
+            return_at: self.moved_at.saturating_add(away_ms),
+            forget_at: self.moved_at.saturating_add(away_ms + FORGET_AFTER_MS),
+        }
     }
 }

@@ -147,7 +147,8 @@ impl PartitionSet {
     }
 
     async fn update(&self, change: Change, names: Names, flag: WriteFlag) -> Result<usize, Error> {
-        let (client, Paths { root, set, .. }) = (with_unlimited_retry(&self.client), &self.paths);
+        let client = with_unlimited_retry(&self.client);
+        let Paths { root, set, .. } = &self.paths;
         // Repeating a change after a lost reply could undo a later one.
         let markers = CommitMarkers::new(client.clone(), root.clone());
         let mut backoff = ConflictBackoff::new();
@@ -174,8 +175,9 @@ impl PartitionSet {
             flag.set();
             let result = match version {
                 Some(version) => {
-                    let commit =
-                        markers.commit(|it| _ = it.set_data(set, data.clone()).version(version));
+                    let commit = markers.commit(|multi| {
+                        multi.set_data(set, data.clone()).version(version);
+                    });
                     commit.await
                 }
                 None => {
@@ -209,12 +211,18 @@ impl PartitionSet {
     /// Fails if a live member lists its partitions.
     async fn check_members(&self, client: &Client) -> Result<(), Error> {
         let nodes = read_readable_children(client, self.paths.members.as_path()).await?;
-        let nodes = nodes.iter().filter(|(name, _)| member_id(name).is_some());
-        let reports = nodes.flat_map(|(name, node)| decode(name, split_member(&node.data).0));
-        match reports.map(|it: Report| it.uses_stored_set).min() {
-            Some(false) => Err(self.error(PartitionError::MembersListPartitions)),
-            _ => Ok(()),
+        let lists_partitions = nodes
+            .iter()
+            .filter(|(name, _)| member_id(name).is_some())
+            .flat_map(|(name, node)| {
+                let (report, _list) = split_member(&node.data);
+                decode::<Report>(name, report)
+            })
+            .any(|report| !report.uses_stored_set);
+        if lists_partitions {
+            return Err(self.error(PartitionError::MembersListPartitions));
         }
+        Ok(())
     }
 
     fn error(&self, error: PartitionError) -> Error {

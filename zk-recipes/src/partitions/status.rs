@@ -109,7 +109,8 @@ impl GroupStatus {
     ///
     /// Cancel safe.
     pub fn read<'p>(client: &Client, path: impl IntoPath<'p>) -> Operation<'static, Self> {
-        let (view, path) = (with_unlimited_retry(client), path.into_path().into_owned());
+        let view = with_unlimited_retry(client);
+        let path = path.into_path().into_owned();
         Operation::read(client, path.clone(), async move {
             Self::fetch(&view, &Paths::new(&path)?).await
         })
@@ -117,7 +118,8 @@ impl GroupStatus {
 
     async fn fetch(client: &Client, paths: &Paths) -> Result<Self, Error> {
         client.sync(&paths.root).await?;
-        let (mut names, mut sessions) = (Names::new(), BTreeSet::new());
+        let mut names = Names::new();
+        let mut sessions = BTreeSet::new();
         let mut shares = BTreeMap::<_, Share>::new();
         let mut incarnations = BTreeSet::new();
         let set: Option<Names> = match client.get_data(&paths.set).await {
@@ -140,8 +142,11 @@ impl GroupStatus {
             }
             share.partitions.extend(stored.partitions);
             for (partition, loan) in stored.loans {
-                let home = member_id(&loan.home).filter(|_| loan.home != name);
-                share.borrowed.extend(home.map(|id| (partition, id.into())));
+                if loan.home != name
+                    && let Some(home) = member_id(&loan.home)
+                {
+                    share.borrowed.insert(partition, home.to_owned());
+                }
             }
         }
         for (name, node) in read_readable_children(client, paths.members.as_path()).await? {
@@ -153,10 +158,8 @@ impl GroupStatus {
                     .push(String::from_utf8_lossy(&node.data).into_owned());
             }
             let Some(id) = member_id(&name) else { continue };
-            let (path, (report, list)) = (
-                format!("{}/{name}", paths.members),
-                split_member(&node.data),
-            );
+            let path = format!("{}/{name}", paths.members);
+            let (report, list) = split_member(&node.data);
             names.extend(decode::<Names>(&path, list)?);
             sessions.insert(node.stat.ephemeral_owner);
             let share = shares.entry((id.to_owned(), name)).or_default();
@@ -164,32 +167,40 @@ impl GroupStatus {
             if report.uses_stored_set != has_stored_set {
                 share.state = MemberState::WrongSource;
             } else if share.state == MemberState::Absent {
-                share.state = match incarnations.contains(&report.incarnation) {
-                    true => MemberState::Live,
-                    false => MemberState::Joining,
+                share.state = if incarnations.contains(&report.incarnation) {
+                    MemberState::Live
+                } else {
+                    MemberState::Joining
                 };
             }
-            (share.is_present, share.failing) = (true, report.failing);
+            share.is_present = true;
+            share.failing = report.failing;
             share
                 .failing
                 .retain(|name, _| share.partitions.binary_search(name).is_ok());
         }
         let mut unowned = set.unwrap_or(names);
-        let (names, locks) = (Vec::from_iter(unowned.clone()), paths.locks.as_path());
+        let names: Vec<_> = unowned.iter().cloned().collect();
+        let locks = paths.locks.as_path();
         for names in names.chunks(MAX_BATCH_LOCKS) {
-            let (mut batch, mut holders) = (client.multi_read(), BTreeMap::new());
-            let keys = names.iter().map(|name| escape(name.as_bytes()));
-            let reads =
-                Vec::from_iter(keys.map(|key| (batch.get_children(child_path(locks, &key)), key)));
+            let mut batch = client.multi_read();
+            let mut holders = BTreeMap::new();
+            let reads: Vec<_> = names
+                .iter()
+                .map(|name| escape(name.as_bytes()))
+                .map(|key| (batch.get_children(child_path(locks, &key)), key))
+                .collect();
             let results = batch.commit().await?;
             for (name, (read, key)) in names.iter().zip(reads) {
                 let first = match results.get(read) {
                     Err(error) if error.is_no_node() => continue,
                     nodes => first_contender(nodes?),
                 };
-                holders.extend(first.map(|node| (format!("{key}/{node}"), name)));
+                if let Some(node) = first {
+                    holders.insert(format!("{key}/{node}"), name);
+                }
             }
-            let nodes = Vec::from_iter(holders.keys().cloned());
+            let nodes: Vec<_> = holders.keys().cloned().collect();
             for (node, data) in
                 read_named(client, locks, nodes, zk_client::Error::is_no_node).await?
             {
