@@ -96,7 +96,7 @@ impl View for RecipeList<'_> {
         });
         let others =
             (self.others > 0).then(|| format!("other children, not searched: {}", self.others));
-        escape_lines(&Vec::from_iter(lines.chain(others)))
+        escape_lines(&lines.chain(others).collect::<Vec<_>>())
     }
 
     fn json(&self) -> Value {
@@ -104,7 +104,7 @@ impl View for RecipeList<'_> {
             Ok(recipe) => recipe.json(),
             Err(failure) => json!({ "error": failure.message() }),
         });
-        json!({ "path": self.path, "recipes": Value::from_iter(recipes), "omitted": self.others })
+        json!({ "path": self.path, "recipes": recipes.collect::<Value>(), "omitted": self.others })
     }
 }
 
@@ -168,19 +168,19 @@ fn job_summary(job: &JobStatus, now: Timestamp) -> Summary {
     let is_overdue = |due: &Timestamp| due.duration_until(now).as_secs() >= OVERDUE_AFTER_SECONDS;
     let ended = job.history.iter().filter(|run| run.finished.is_some());
     let failures = ended
-        .take_while(|it| it.outcome != RunOutcome::Succeeded)
-        .filter(|it| it.outcome != RunOutcome::Interrupted)
+        .take_while(|run| run.outcome != RunOutcome::Succeeded)
+        .filter(|run| run.outcome != RunOutcome::Interrupted)
         .count();
     let stuck = job
         .last_run()
-        .filter(|it| job.last_run_holds_lock && it.finished.iter().any(is_overdue));
+        .filter(|run| job.last_run_holds_lock && run.finished.iter().any(is_overdue));
     let warnings = [
         (failures > 1).then(|| format!("last {failures} runs failed")),
         (job.failed_periods > 1).then(|| format!("gave up on {} periods", job.failed_periods)),
-        stuck.map(|it| {
+        stuck.map(|run| {
             format!(
                 "blocked by unfinished work on {}",
-                label(it.replica.as_bytes())
+                label(run.replica.as_bytes())
             )
         }),
         job.paused_since.map(|_| "paused".to_owned()),
@@ -189,9 +189,12 @@ fn job_summary(job: &JobStatus, now: Timestamp) -> Summary {
             .map(|due| format!("overdue by {}", span(due, now))),
         job.replicas.is_empty().then(|| "no replicas".to_owned()),
     ];
-    let relative = |time: Timestamp| match time > now {
-        true => format!("{time:.0}, in {}", span(now, time)),
-        false => format!("{time:.0}, {} ago", span(time, now)),
+    let relative = |time: Timestamp| {
+        if time > now {
+            format!("{time:.0}, in {}", span(now, time))
+        } else {
+            format!("{time:.0}, {} ago", span(time, now))
+        }
     };
     let start = |time: Timestamp| match job.paused_since {
         None => relative(time),
@@ -205,12 +208,12 @@ fn job_summary(job: &JobStatus, now: Timestamp) -> Summary {
         ),
         None => relative(time),
     };
-    let skip = |it: Skip| {
+    let skip = |skip: Skip| {
         format!(
             "{}, from the run for {:.0}, because {}",
-            relative(it.time),
-            it.from,
-            it.reason
+            relative(skip.time),
+            skip.from,
+            skip.reason
         )
     };
     let schedule = job
@@ -226,7 +229,10 @@ fn job_summary(job: &JobStatus, now: Timestamp) -> Summary {
         ("last success", job.last_success.map(relative)),
         ("last skip", job.last_skip.map(skip)),
     ];
-    let mut facts = Vec::from_iter(facts.into_iter().filter_map(|(name, it)| Some((name, it?))));
+    let mut facts: Vec<_> = facts
+        .into_iter()
+        .filter_map(|(name, text)| Some((name, text?)))
+        .collect();
     facts.push(("replicas", list(&job.replicas)));
     facts.push(("recent runs", job.history.len().to_string()));
     Summary {
@@ -291,20 +297,28 @@ fn group_summary(group: &GroupStatus) -> Summary {
         let shares = group.shares.iter().filter(|share| share.state == state);
         shares.map(|share| share.member.clone()).collect()
     };
-    let (partitions, wrong_source) = match group.has_stored_set {
-        true => (
+    let (partitions, wrong_source) = if group.has_stored_set {
+        (
             format!("{} (stored set)", group.partitions),
             "not using the stored set",
-        ),
-        false => (group.partitions.to_string(), "waiting for a stored set"),
+        )
+    } else {
+        (group.partitions.to_string(), "waiting for a stored set")
     };
-    let present = group.shares.iter().filter(|it| it.is_present).count();
+    let present = group.shares.iter().filter(|share| share.is_present).count();
     let mut summary = Summary {
         kind: "partitioned group",
-        warnings: Vec::from_iter((present == 0).then(|| "no members".to_owned())),
+        warnings: Vec::new(),
         facts: vec![("partitions", partitions)],
-        rows: group.shares.iter().map(|it| share_row(group, it)).collect(),
+        rows: group
+            .shares
+            .iter()
+            .map(|share| share_row(group, share))
+            .collect(),
     };
+    if present == 0 {
+        summary.warnings.push("no members".to_owned());
+    }
     for (problem, names) in [
         ("unowned", &group.unowned),
         ("failing", &failing),
@@ -326,7 +340,10 @@ fn group_summary(group: &GroupStatus) -> Summary {
 }
 
 fn share_row(group: &GroupStatus, share: &Share) -> Row {
-    let homes = group.shares.iter().flat_map(|it| it.borrowed.values());
+    let homes = group
+        .shares
+        .iter()
+        .flat_map(|share| share.borrowed.values());
     let lent = homes.filter(|home| **home == share.member).count();
     let is_unowned = |name: &&String| group.unowned.binary_search(name).is_ok();
     let mut detail = format!("{} assigned", share.partitions.len());
@@ -363,8 +380,11 @@ fn share_row(group: &GroupStatus, share: &Share) -> Row {
 }
 
 fn list(names: &[String]) -> String {
-    let first = names.iter().take(MAX_NAMES).map(|it| label(it.as_bytes()));
-    let first = Vec::from_iter(first).join(", ");
+    let first = names
+        .iter()
+        .take(MAX_NAMES)
+        .map(|name| label(name.as_bytes()));
+    let first = first.collect::<Vec<_>>().join(", ");
     match names.len() {
         0 => "none".to_owned(),
         1..=MAX_NAMES => first,
