@@ -383,6 +383,7 @@ impl Rules {
     ) -> JobStatus {
         if period.attempt == 1 {
             status.progress.failures = 0;
+            status.progress.first_attempt_started = now;
             if period.is_triggered {
                 status.triggered = None;
                 status.progress.overrides_pause = true;
@@ -438,8 +439,9 @@ impl Rules {
             RunOutcome::Interrupted => Some(INTERRUPTED_RETRY_DELAY),
             _ => {
                 progress.failures = progress.failures.saturating_add(1);
-                self.retry
-                    .delay(progress.failures - 1, between(run.scheduled, now))
+                // A period can start long after its scheduled time, for example after a pause.
+                let elapsed = between(progress.first_attempt_started, now);
+                self.retry.delay(progress.failures - 1, elapsed)
             }
         };
         status.retry_at = status.pending.and(delay).map(|delay| add(now, delay));

@@ -95,6 +95,8 @@ pub(super) struct Progress {
     pub(super) overrides_pause: bool,
     /// The attempts at the pending period that count toward the retry limit.
     pub(super) failures: u32,
+    /// When the first attempt at the latest period started.
+    pub(super) first_attempt_started: Timestamp,
 }
 
 impl Progress {

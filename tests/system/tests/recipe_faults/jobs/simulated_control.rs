@@ -7,7 +7,7 @@ use tests::recipe_support::FATES;
 use tests::recipe_support::jobs::{HOUR, MINUTE, PATH, SECOND, Service, minutes};
 use tokio::time::sleep;
 use zk_client::OpCode;
-use zk_client::retry::{RetryForever, RetryNTimes};
+use zk_client::retry::{RetryForever, RetryNTimes, RetryUntilElapsed};
 use zk_recipes::jobs::Guarantee::{AtLeastOnce, AtMostOnce};
 use zk_recipes::jobs::{Backlog, JobControl, MissedPeriods, RunOutcome, SkipReason};
 
@@ -197,6 +197,25 @@ async fn resume_runs_the_chosen_periods_whatever_the_jobs_policy() {
         sleep(SECOND * 2).await;
         assert_eq!(service.history.calls().len(), runs + 1);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn elapsed_time_of_a_retry_policy_counts_from_each_periods_first_attempt() {
+    let service = Service::new().await;
+    let policy = RetryUntilElapsed::new(SECOND * 10, SECOND * 4);
+    let builder = service
+        .job(&service.client, HOUR, AtLeastOnce)
+        .retry(policy);
+    let _job = service.history.start(builder, async |_| Err("no".into()));
+    sleep(SECOND).await;
+    service.control().pause().await.unwrap();
+    sleep(HOUR * 3).await;
+    assert_eq!(service.control().resume(Backlog::RunAll).await.unwrap(), 3);
+    sleep(MINUTE).await;
+    // The attempts at 0, 4 and 8 seconds are retried.
+    let calls = service.history.calls();
+    let attempts: Vec<_> = calls.iter().map(|call| call.attempt).collect();
+    assert_eq!(attempts, [1, 2, 3, 4].repeat(3));
 }
 
 #[tokio::test(start_paused = true)]
