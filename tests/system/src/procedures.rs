@@ -99,6 +99,28 @@ impl Procedure {
         self.ensemble.mode(member).await
     }
 
+    /// Waits until each Apache member that serves has the last acknowledged write on disk.
+    ///
+    /// An Apache 3.8.0 follower that loses its leader can drop the transactions that it has applied
+    /// but not yet logged (ZOOKEEPER-4409). It then lacks them after its next restart.
+    async fn wait_until_apache_has_logged(&self) {
+        let last_write = self
+            .acknowledged
+            .last()
+            .expect("`start` has written a node");
+        let last_path = format!("/{last_write}");
+        for &member in &self.running {
+            if self.kinds[member] != Kind::Apache {
+                continue;
+            }
+            eventually("the member logs the last write", WAIT_TIMEOUT, async || {
+                let has_logged = self.ensemble.has_written(member, last_path.as_bytes());
+                (has_logged || self.mode(member).await.is_none()).then_some(())
+            })
+            .await;
+        }
+    }
+
     /// Stops `member`, and starts it again if it is among the new voters or observers.
     ///
     /// The `stale` members need not serve afterward.
@@ -109,6 +131,7 @@ impl Procedure {
         observers: &[usize],
         stale: &[usize],
     ) {
+        self.wait_until_apache_has_logged().await;
         let Self {
             ensemble,
             kinds,
