@@ -1,4 +1,8 @@
 //! The queues in which the tasks of one client wait for a key of a `KeyedMutex`.
+//!
+//! A task takes the key's [`LocalTurn`] before it creates a node, and the turn lasts until its hold
+//! ends. The client's other tasks wait in memory meanwhile. A key's queue exists only while a task
+//! holds the turn or waits for it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -25,7 +29,7 @@ struct LocalQueue {
 impl Drop for LocalQueue {
     fn drop(&mut self) {
         let mut queues = self.queues.0.lock();
-        // The entry may already refer to a newer queue.
+        // Another task may have found this queue dead and replaced it. Keep such a newer entry.
         if queues
             .get(&self.path)
             .is_some_and(|queue| queue.strong_count() == 0)
@@ -58,6 +62,7 @@ impl LocalTurn {
         };
         // An exhausted cooperative budget must not make a free key look taken.
         let permit = tokio::task::coop::unconstrained(queue.turn.acquire()).await;
+        // The permit borrows the queue, so it cannot be stored. `Drop` adds it back.
         permit.expect("the semaphore is never closed").forget();
         Self(queue)
     }

@@ -21,8 +21,10 @@ thread_local! {
 struct Frame {
     guard: Guard,
     nesting: Nesting,
-    /// The task, or `None` for a future in `block_on`. Work that drives a `LocalSet` polls other
-    /// tasks while its frames are on the stack.
+    /// The task that pushed the frame, or `None` for a future in `block_on`.
+    ///
+    /// Work that drives a `LocalSet` polls other tasks while its frames are on the stack. Those
+    /// tasks must not reenter its locks, so [`enclosing`] skips the frames of other tasks.
     task: Option<task::Id>,
 }
 
@@ -70,8 +72,11 @@ pub(crate) fn enclosing(filter: impl Fn(&Share) -> bool) -> Vec<(Arc<Share>, Nes
     FRAMES.with_borrow(|frames| {
         let mut found = Vec::new();
         for frame in frames.iter().rev().filter(|frame| frame.task == current) {
-            let shares = frame.guard.shares().iter().filter(|share| filter(share));
-            found.extend(shares.map(|share| (Arc::clone(share), frame.nesting)));
+            for share in frame.guard.shares() {
+                if filter(share) {
+                    found.push((Arc::clone(share), frame.nesting));
+                }
+            }
         }
         found
     })

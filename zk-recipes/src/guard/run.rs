@@ -16,8 +16,9 @@ use tracing::Span;
 use zk_client::__private::{BoxFuture, ClientExt as _, WorkGuard};
 #[cfg(doc)]
 use zk_client::Client;
-use zk_client::Outcome;
+use zk_client::{CloseGuard, Outcome};
 
+use super::hold_set::HoldSet;
 use super::ownership::Guard;
 use super::reentrancy::{self, Nesting};
 use super::state::{StopReason, StopWhen};
@@ -145,13 +146,14 @@ impl Guard {
 
 /// The supervisor that stops work before another client can acquire its lock.
 pub(crate) struct Runner {
+    /// Completes when the work must stop.
     stopped: BoxFuture<'static, StopReason>,
     watcher: GuardWatcher,
     when: StopWhen,
     /// The guard that the work is nested in.
     guard: Option<Guard>,
     nesting: Nesting,
-    /// The span that the work runs in, from its first poll.
+    /// The span that the work runs in, or `None` before the first poll.
     span: Option<Span>,
     work_guards: Vec<WorkGuard>,
     /// `NotDone` until the work has been polled.
@@ -171,7 +173,9 @@ impl Runner {
         }
     }
 
-    /// Without a `guard`, the caller must keep the node alive.
+    /// Creates a runner that stops its work according to `when`.
+    ///
+    /// Without a `guard`, the caller must keep the node alive, and the work cannot reenter it.
     pub(crate) fn with(watcher: GuardWatcher, guard: Option<Guard>, when: StopWhen) -> Self {
         let holds = watcher.hold_set.holds();
         Self {
@@ -186,6 +190,22 @@ impl Runner {
         }
     }
 
+    /// Returns the span to run the work in.
+    fn work_span(&self) -> Span {
+        let Some(guard) = &self.guard else {
+            return Span::none();
+        };
+        if self.nesting == Nesting::Spawned {
+            guard.task_span()
+        } else if reentrancy::is_innermost(guard) {
+            // The enclosing work already runs in this acquisition's span.
+            Span::none()
+        } else {
+            guard.span()
+        }
+    }
+
+    /// Polls the work once, unless it must stop.
     fn poll_work(
         &mut self,
         cx: &mut Context<'_>,
@@ -195,10 +215,7 @@ impl Runner {
             return Poll::Ready(Err(stop));
         }
         let holds = &self.watcher.hold_set;
-        let mut close_guards = holds.holds().iter().map(|hold| hold.client.defer_close());
-        // The first guard is kept apart, so that a single lock does not allocate.
-        let first = close_guards.next().flatten();
-        let Some(_close_guards) = first.zip(close_guards.collect::<Option<Vec<_>>>()) else {
+        let Some(_close_guards) = CloseGuards::new(holds) else {
             return Poll::Ready(Err(StopReason::Lost(LossReason::ClientClosed)));
         };
         self.outcome = Outcome::Unknown;
@@ -210,19 +227,38 @@ impl Runner {
                 .map(|guard| reentrancy::enter(guard, self.nesting));
             ready!(work(cx));
         }
-        Poll::Ready(holds.time_until_stop(self.when).map(drop))
+        // The work may have blocked past the deadline. If so, its output is discarded.
+        holds.time_until_stop(self.when)?;
+        Poll::Ready(Ok(()))
+    }
+}
+
+/// Keeps the sessions of a guard's nodes open during one poll of its work.
+struct CloseGuards {
+    /// Stored separately, so that a single lock does not allocate.
+    _first: CloseGuard,
+    _others: Vec<CloseGuard>,
+}
+
+impl CloseGuards {
+    /// Returns `None` if any of the clients is already closing.
+    fn new(holds: &HoldSet) -> Option<Self> {
+        let mut guards = holds.holds().iter().map(|hold| hold.client.defer_close());
+        let first = guards.next().flatten();
+        let others: Option<Vec<_>> = guards.collect();
+        Some(Self {
+            _first: first?,
+            _others: others?,
+        })
     }
 }
 
 impl Supervisor for Runner {
     fn poll(&mut self, cx: &mut Context<'_>, work: PollWork<'_>) -> Poll<Result<(), Error>> {
-        if self.span.is_none() {
+        let is_first_poll = self.span.is_none();
+        if is_first_poll {
             ready!(coop::poll_proceed(cx)).made_progress();
-            self.span = Some(match &self.guard {
-                Some(guard) if self.nesting == Nesting::Spawned => guard.task_span(),
-                Some(guard) if !reentrancy::is_innermost(guard) => guard.span(),
-                _ => Span::none(),
-            });
+            self.span = Some(self.work_span());
         }
         let result = ready!(self.poll_work(cx, work));
         self.on_stopping();

@@ -37,10 +37,12 @@ pub(crate) trait Leader: Send + Sync {
 #[derive(Debug)]
 pub(crate) struct Share {
     pub(crate) grant: Arc<Grant>,
+    /// The guard's position among the nested acquisitions of the lock.
     pub(crate) level: Arc<Level>,
     /// The lock instance that reentered the node. Its client may have a different namespace than
     /// the client that acquired the node.
     view: Option<Arc<Lock>>,
+    /// Record the task that holds this share, for [`Location::warn_of_self_wait`].
     _registrations: Vec<Registration>,
     _spawned_at: Option<CallSite>,
 }
@@ -63,12 +65,15 @@ impl Share {
         level: Arc<Level>,
         view: Option<Arc<Lock>>,
     ) -> Arc<Self> {
-        // A nested guard blocks its siblings, and also the waiters for the node.
-        let depths = std::iter::once(0).chain((level.depth > 0).then_some(level.depth));
         let state = &grant.hold.watcher().state;
-        let registrations = depths.map(|depth| grant.location.register(depth, Some(state.clone())));
+        // Every guard blocks the waiters for the node, which register at depth 0.
+        let mut registrations = vec![grant.location.register(0, Some(state.clone()))];
+        if level.depth > 0 {
+            // A nested guard also blocks its siblings, which register at its own depth.
+            registrations.push(grant.location.register(level.depth, Some(state.clone())));
+        }
         Arc::new(Self {
-            _registrations: registrations.collect(),
+            _registrations: registrations,
             _spawned_at: None,
             grant,
             level,
@@ -98,13 +103,16 @@ impl Share {
         &self.grant.hold
     }
 
+    /// Returns whether this is the only reference to the only share of the node.
     pub(crate) fn is_last(self: &Arc<Self>) -> bool {
         Arc::strong_count(self) == 1 && Arc::strong_count(&self.grant) == 1
     }
 
     /// Returns the node if this is its last share. Of several concurrent calls, exactly one does.
     pub(crate) fn into_hold(self: Arc<Self>) -> Option<Hold> {
-        Some(Arc::into_inner(Arc::into_inner(self)?.grant)?.hold)
+        let share = Arc::into_inner(self)?;
+        let grant = Arc::into_inner(share.grant)?;
+        Some(grant.hold)
     }
 
     /// Returns the client that the caller passed to the recipe.
@@ -129,9 +137,11 @@ impl Share {
 
 /// Returns the innermost level of `shares`, which must not be empty.
 pub(crate) fn deepest<'a>(shares: impl IntoIterator<Item = &'a Arc<Share>>) -> &'a Arc<Level> {
-    let levels = shares.into_iter().map(|share| &share.level);
-    let level = levels.max_by_key(|level| level.depth);
-    level.expect("the caller holds the lock")
+    shares
+        .into_iter()
+        .map(|share| &share.level)
+        .max_by_key(|level| level.depth)
+        .expect("the caller holds the lock")
 }
 
 /// An instance of a reentrant lock.
