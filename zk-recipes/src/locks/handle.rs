@@ -143,7 +143,10 @@ impl LockHandle {
         self.count
     }
 
-    /// The caller must tie the result to a mutable borrow of the handle.
+    /// Acquires or reenters the lock.
+    ///
+    /// This takes `&self` so that `try_acquire` can borrow the queue too. Every public caller must
+    /// take `&mut self`, or two acquisitions could use one handle at the same time.
     fn acquire_with(&self, mode: WaitMode) -> BoxFuture<'_, Result<LockAcquisition<'_>, Error>> {
         Box::pin(async move {
             coop::consume_budget().await;
@@ -206,8 +209,9 @@ impl LockHandle {
 #[derive(Debug)]
 #[must_use = "dropping the acquisition releases it immediately"]
 pub struct LockAcquisition<'a> {
-    /// Not read from `handle`, which the caller can replace through `DerefMut`.
+    /// `handle` has a clone of this guard, but the caller can replace `handle` through `DerefMut`.
     guard: Guard,
+    /// The handle that this acquisition dereferences to.
     handle: LockHandle,
     outer: PhantomData<&'a mut LockHandle>,
 }
@@ -248,6 +252,7 @@ impl<'a> LockAcquisition<'a> {
     ///
     /// Cancel safe. If the future is dropped, the background worker completes the release.
     pub fn release(self) -> Operation<'a, ()> {
+        // Only the last clone of a guard deletes the node, so drop this acquisition's clones first.
         let guard = self.guard.clone();
         drop(self);
         guard.release()

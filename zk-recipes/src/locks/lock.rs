@@ -6,6 +6,14 @@
 //! Each lock type stores a [`QueueLock`] in a field named `lock` and gets its methods from
 //! [`acquiring`]. Waiting in the queue is in [`contender`], and holding the lock is in
 //! [`guard`](crate::guard).
+//!
+//! An acquire takes one of two paths:
+//!
+//! * If the caller runs under a guard of the same lock, it [reenters](QueueLock::reentry). It waits
+//!   only for other nested acquisitions, and then shares that guard's node. A reader inside the
+//!   write lock normally gets [a separate node](QueueLock::downgrade) instead.
+//! * Otherwise it creates a node in the queue and waits for the contenders ahead. A keyed lock
+//!   first waits for its [`LocalTurn`].
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -57,7 +65,7 @@ pub(super) enum WaitMode {
     NoWait,
 }
 
-/// The way in for a caller that already holds a lock.
+/// How a caller that already holds a lock acquires it again.
 pub(super) struct Reentry {
     /// The caller's share of the lock's node.
     share: Arc<Share>,
@@ -128,13 +136,7 @@ impl QueueLock {
         let queue = &self.queue;
         match mode {
             WaitMode::Forever => Box::pin(async move {
-                if reentrancy::count_enclosing(|share| self.waits_for(share)) > 0
-                    && self.reentry()?.is_none()
-                {
-                    let hint = "a leader's job or a mutex with other lock names cannot be \
-                                reentered; make this call outside it";
-                    return Err(self.error(LockError::WouldDeadlock).with_hint(hint));
-                }
+                self.check_self_deadlock()?;
                 let timeout = WaitTimeout::default();
                 let guard = self.attempt(&timeout, || contender::acquire(queue, &timeout));
                 Ok(guard.await?.expect("an untimed wait does not time out"))
@@ -153,6 +155,18 @@ impl QueueLock {
                 guard.await?.ok_or_else(timed_out)
             }),
         }
+    }
+
+    /// Fails if the caller runs under a guard that blocks this lock and cannot be reentered. An
+    /// untimed wait for that guard would never end.
+    fn check_self_deadlock(&self) -> Result<(), Error> {
+        let blocks_itself = reentrancy::count_enclosing(|share| self.waits_for(share)) > 0;
+        if blocks_itself && self.reentry()?.is_none() {
+            let hint = "a leader's job or a mutex with other lock names cannot be \
+                        reentered; make this call outside it";
+            return Err(self.error(LockError::WouldDeadlock).with_hint(hint));
+        }
+        Ok(())
     }
 
     /// Returns whether a new contender would queue behind `share`.
@@ -185,12 +199,16 @@ impl QueueLock {
                 () = timeout.expired() => return Ok(None),
             };
             let hold = join_queue().await?;
-            Ok(hold.inspect(|hold| hold.keep_until_ended(turn)))
+            if let Some(hold) = &hold {
+                hold.keep_until_ended(turn);
+            }
+            Ok(hold)
         });
         let wait = pin!(wait);
         let hold = tokio::select! {
             biased;
             hold = self.info().wait(wait) => hold,
+            // This only logs. The depth is 0, because the call does not reenter the lock.
             never = self.location.warn_of_self_wait(0, timeout.is_unlimited()) => never,
         };
         let hold = hold.map_err(|error| {
@@ -211,9 +229,14 @@ impl QueueLock {
             // Mutexes with different lock names do not exclude the same contenders.
             (LockKind::Mutex, LockKind::Mutex) => own.names == held.names,
             (LockKind::Mutex, _) | (_, LockKind::Mutex) => false,
-            _ => true,
+            // The two sides of a read-write lock.
+            (LockKind::Read | LockKind::Write, LockKind::Read | LockKind::Write) => true,
         };
-        (self.location == share.grant.location && is_same_lock).then_some(held.kind)
+        if self.location == share.grant.location && is_same_lock {
+            Some(held.kind)
+        } else {
+            None
+        }
     }
 
     /// Decides how the caller reenters the lock. Returns `None` if it must join the queue.
@@ -225,11 +248,15 @@ impl QueueLock {
         // A spawned task runs beside its parent, so it cannot use an exclusive lock that it keeps.
         let exclusive = enclosing
             .iter()
-            .find(|(share, nesting)| share.is_exclusive() && *nesting == Nesting::Called);
-        let read = enclosing.iter().find(|(share, _)| !share.is_exclusive());
+            .find(|(share, nesting)| share.is_exclusive() && *nesting == Nesting::Called)
+            .map(|(share, _)| share);
+        let read = enclosing
+            .iter()
+            .map(|(share, _)| share)
+            .find(|share| !share.is_exclusive());
 
-        // The lock that the caller wants, and the locks that it can use.
-        let ((share, _), siblings) = match (self.lock.kind, exclusive, read) {
+        // Match the kind of lock that the caller wants against the shares that it can use.
+        let (share, siblings) = match (self.lock.kind, exclusive, read) {
             (LockKind::Mutex | LockKind::Write, Some(exclusive), _) => {
                 (exclusive, Siblings::Excluded)
             }
@@ -240,6 +267,7 @@ impl QueueLock {
             (LockKind::Read, Some(_), Some(read)) => (read, Siblings::Excluded),
             (LockKind::Read, Some(write), None) => (write, Siblings::Excluded),
             (LockKind::Read, None, Some(read)) => (read, Siblings::Admitted),
+            // The caller is a spawned task that keeps only an exclusive lock.
             (_, None, None) => {
                 let error = self.error(LockError::WouldDeadlock);
                 return Err(error.with_hint(SPAWNED_TASK_HINT));
@@ -269,16 +297,17 @@ impl QueueLock {
             level = tokio::select! {
                 biased;
                 inner = level.enter() => inner,
-                // The error is returned below.
+                // Stop waiting. `check_reentry` below reports the loss, so this level is unused.
                 _ = outer.lost() => Arc::default(),
                 () = timeout.expired() => return Ok(None),
                 never = self.location.warn_of_self_wait(depth, is_untimed) => never,
             };
         }
         self.check_reentry(&share)?;
-        if self.held_kind(&share) != Some(self.lock.kind)
-            && let Some(reader) = Box::pin(self.downgrade(&share)).await?
-        {
+        // The kinds differ only for a reader inside the write lock. If that reader cannot have a
+        // separate node, it shares the writer's.
+        let is_downgrade = self.held_kind(&share) != Some(self.lock.kind);
+        if is_downgrade && let Some(reader) = Box::pin(self.downgrade(&share)).await? {
             return Ok(Some(self.first_guard(reader, level)));
         }
         let view = Arc::clone(&self.lock);

@@ -1,4 +1,10 @@
 //! `with_lock`, which acquires a lock, runs a critical section and releases the lock.
+//!
+//! A [`Section`] moves from `Acquiring` through `Running` and `Releasing` to `Done`. It is not
+//! generic, so it is compiled only once. [`Pending`] adds the work's result, and [`WithLock`] adds
+//! the work itself.
+//!
+//! The work is always dropped before the section, so it never outlives the section's guard.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -35,7 +41,8 @@ pub(super) fn with_lock<W: IntoFuture>(
 }
 
 struct WithLock<'a, F, T> {
-    /// Dropped first, because the section holds the lock.
+    /// `None` once the work has finished or was stopped. This field must come first, so that the
+    /// work is dropped while the section still holds the lock.
     work: Option<Pin<Box<F>>>,
     pending: Pending<'a, T>,
 }
@@ -86,7 +93,11 @@ impl<T> Pending<'_, T> {
 /// The progress of a critical section.
 pub(super) enum Section<'a> {
     Acquiring(BoxFuture<'a, Result<Guard, Error>>),
-    Running(Guard, Runner, LeakCheck),
+    Running {
+        guard: Guard,
+        runner: Runner,
+        leak_check: LeakCheck,
+    },
     Releasing(BoxFuture<'static, ()>),
     Done,
 }
@@ -96,31 +107,54 @@ impl Supervisor for Section<'_> {
         if let Self::Acquiring(acquire) = self {
             let guard = ready!(acquire.as_mut().poll(cx))?;
             let runner = Runner::new(&guard);
-            let check = LeakCheck::new(&guard);
-            *self = Self::Running(guard, runner, check);
+            let leak_check = LeakCheck::new(&guard);
+            *self = Self::Running {
+                guard,
+                runner,
+                leak_check,
+            };
         }
-        // Moved out during the poll, so that a panic in the work releases the lock.
-        let Self::Running(guard, mut runner, check) = std::mem::replace(self, Self::Done) else {
+        // The guard moves to the stack during the poll. If the work panics, unwinding drops it and
+        // releases the lock, even if the caller catches the panic and keeps this future.
+        let Self::Running {
+            guard,
+            mut runner,
+            leak_check,
+        } = std::mem::replace(self, Self::Done)
+        else {
             panic!("`with_lock` polled after a panic");
         };
         let poll = runner.poll(cx, work);
-        *self = Self::Running(guard, runner, check);
+        *self = Self::Running {
+            guard,
+            runner,
+            leak_check,
+        };
         poll
     }
 
     fn on_stopping(&mut self) {
-        if let Self::Running(_, runner, _) = self {
+        if let Self::Running { runner, .. } = self {
             runner.on_stopping();
         }
     }
 }
 
 impl Section<'_> {
+    /// Releases the lock after the work has been dropped.
+    ///
+    /// This waits for the server only if the guard is held. A suspended or lost guard is just
+    /// dropped.
     fn poll_release(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if let Self::Running(guard, _, check) = self
+        if let Self::Running {
+            guard, leak_check, ..
+        } = self
             && guard.is_held()
         {
-            *self = Self::Releasing(Box::pin(release(guard.clone(), std::mem::take(check))));
+            // The assignment drops the section's own guard before `release` is first polled.
+            let guard = guard.clone();
+            let leak_check = std::mem::take(leak_check);
+            *self = Self::Releasing(Box::pin(release(guard, leak_check)));
         }
         if let Self::Releasing(release) = self {
             ready!(release.as_mut().poll(cx));
@@ -135,24 +169,35 @@ impl Section<'_> {
 /// It must be dropped after the section's guards. The delay lets an aborted task stop, and lets
 /// work that was spawned to survive a cancellation finish.
 #[derive(Default)]
-pub(super) struct LeakCheck(Vec<(Arc<HoldLog>, watch::Receiver<LockState>)>);
+pub(super) struct LeakCheck(Vec<CheckedNode>);
+
+/// A node that a [`LeakCheck`] observes without keeping it held.
+struct CheckedNode {
+    log: Arc<HoldLog>,
+    state: watch::Receiver<LockState>,
+}
 
 impl LeakCheck {
     fn new(guard: &Guard) -> Self {
-        // A node that was reentered belongs to the outer guard.
-        let acquired = guard.shares().iter().filter(|share| share.is_last());
-        let holds = acquired.map(|share| share.hold().watcher());
-        Self(
-            holds
-                .map(|hold| (Arc::clone(&hold.log), hold.state.clone()))
-                .collect(),
-        )
+        let nodes = guard
+            .shares()
+            .iter()
+            // Skip reentered nodes. They belong to the outer guard, which may keep them.
+            .filter(|share| share.is_last())
+            .map(|share| {
+                let watcher = share.hold().watcher();
+                CheckedNode {
+                    log: Arc::clone(&watcher.log),
+                    state: watcher.state.clone(),
+                }
+            });
+        Self(nodes.collect())
     }
 }
 
 impl Drop for LeakCheck {
     fn drop(&mut self) {
-        for (log, mut state) in self.0.drain(..) {
+        for CheckedNode { log, mut state } in self.0.drain(..) {
             if !state.borrow().is_final()
                 && let Ok(runtime) = Handle::try_current()
             {
@@ -167,7 +212,8 @@ impl Drop for LeakCheck {
     }
 }
 
-async fn release(guard: Guard, _check: LeakCheck) {
+/// Releases `guard` and logs a failure. Owns the leak check, so that it runs only afterward.
+async fn release(guard: Guard, _leak_check: LeakCheck) {
     if let Err(error) = guard.release().timeout(RELEASE_WAIT).await {
         let path = error.path();
         if error.is_unreachable() {
