@@ -9,9 +9,11 @@ use crate::session::AttemptError;
 
 /// Returns the error for a `node` of another recipe, which is a direct child or a semaphore lease.
 pub(crate) fn conflict(node: String) -> AttemptError {
-    let recipe = match node.split_once('/') {
-        Some(_) => Some(RecipeKind::Semaphore),
-        None => RecipeKind::from_child_name(&node),
+    let is_lease = node.contains('/');
+    let recipe = if is_lease {
+        Some(RecipeKind::Semaphore)
+    } else {
+        RecipeKind::from_child_name(&node)
     };
     AttemptError::RecipeConflict { node, recipe }
 }

@@ -12,6 +12,16 @@
 //! | [`kind`] | Recognizing a recipe by those names | yes |
 //! | [`participant`] | The public description of a contender | yes |
 //!
+//! The steps of an acquisition:
+//!
+//! 1. [`Contender::enqueue`] creates an ephemeral sequential node, and lists the children in the
+//!    same round trip.
+//! 2. [`Contender::find_predecessor`] finds the closest node in the list that blocks ours.
+//! 3. If there is one, [`Contender::wait_for_predecessor`] watches it until it changes. The
+//!    contender then lists the children again, unless it is known to be first.
+//! 4. Once no node blocks ours, [`Contender::next_predecessor`] confirms that the session is alive.
+//! 5. [`WaitQueue::start_hold`] turns the node into a [`Hold`], which a background task monitors.
+//!
 //! Invariants:
 //!
 //! * A contender has at most two watches: one on its own node and one on its predecessor (or on the
@@ -81,17 +91,17 @@ impl Acquisition {
     /// Cancel safe. The next call resumes where this one stopped.
     pub(crate) async fn enqueue(&mut self) -> Result<(), AttemptError> {
         loop {
-            let result = match &mut self.contender {
-                Some(contender) => contender.refresh_position().await,
+            let error = match &mut self.contender {
+                Some(contender) => match contender.refresh_position().await {
+                    Ok(()) => return Ok(()),
+                    Err(error) => error,
+                },
                 None => match self.create_contender().await {
                     Ok(()) => continue,
-                    Err(error) => Err(error),
+                    Err(error) => error,
                 },
             };
-            match result {
-                Ok(()) => return Ok(()),
-                Err(error) => self.recover(error).await?,
-            }
+            self.recover(error).await?;
         }
     }
 
@@ -206,7 +216,8 @@ impl WaitQueue {
         last_read: LastRead,
         connection: ConnectionMonitor,
     ) -> Hold {
-        // Without timers, panic here. A panic in the task would look like a lost lock.
+        // Creating a timer panics if the runtime has none. Trigger that panic in the caller,
+        // because a panic in the background task would look like a lost lock.
         drop(tokio::time::sleep(Duration::ZERO));
         let (hold, task) = Hold::new(&self.client, node, last_read, connection);
         tokio::spawn(task.run());
@@ -343,7 +354,7 @@ pub(crate) struct Contender {
     lease_nodes: Option<u32>,
     /// The number of contenders ahead of us as of the last check.
     position: usize,
-    /// The predecessor that `refresh_position` found. It saves the next wait a listing.
+    /// The predecessor that `refresh_position` found, so that the next wait need not list again.
     known_predecessor: Option<ZPathBuf>,
     /// Whether the path has been checked for semaphore leases. The check runs only once, when the
     /// contender joins. A semaphore that starts using the path later detects the conflict itself.
@@ -485,62 +496,80 @@ impl Contender {
     async fn find_predecessor(&mut self) -> Result<Option<ZPathBuf>, AttemptError> {
         loop {
             let prefetched = self.prefetched.take();
-            let fresh = prefetched.is_none();
-            let queue = &self.queue;
+            let is_prefetched = prefetched.is_some();
             let listing = match prefetched {
                 Some(listing) => listing,
                 None => {
+                    // `is_first_without_predecessor` checks for disconnects from this point on.
                     self.connection.mark_seen();
-                    queue.listing().await?
+                    self.queue.listing().await?
                 }
             };
-            self.is_new = !fresh;
+            self.is_new = is_prefetched;
             self.lease_nodes = listing.lease_nodes;
             let mut children = listing.children;
-            let names = children.iter().map(String::as_str);
-            if let Some(other) = queue.rules.find_conflict(names, self.node.name()) {
-                return Err(conflict(other.to_owned()));
-            }
-            // A list that predates our node may also predate a lease that is older than our node.
-            if !self.leases_checked && children.iter().any(|name| name == self.node.name()) {
-                let czxid = self.node.stat().czxid;
-                if let Some(lease) = queue.find_conflicting_lease(&children, czxid).await? {
-                    return Err(conflict(lease));
-                }
-                self.leases_checked = true;
-            }
+            self.check_for_other_recipes(&children).await?;
+
+            let queue = &self.queue;
+            // This repeats only after the sequence counter has overflowed, when ordering the
+            // children requires their czxids.
             let assessment = loop {
                 let names = children.iter().map(String::as_str);
-                let result = queue.rules.assess(names, self.node.name(), &self.czxids);
-                let gone = match result {
+                let missing = match queue.rules.assess(names, self.node.name(), &self.czxids) {
                     Ok(assessment) => break assessment,
-                    Err(missing) => queue.fetch_czxids(&missing, &mut self.czxids).await?,
+                    Err(missing) => missing,
                 };
+                let gone = queue.fetch_czxids(&missing, &mut self.czxids).await?;
                 children.retain(|name| !gone.contains(name));
             };
-            if let Some(foreign) = assessment.foreign
-                && !self.warned_foreign_child
-            {
-                self.warned_foreign_child = true;
-                tracing::warn!(
-                    path = %queue.path,
-                    child = foreign,
-                    "ignoring child node that is not a contender"
-                );
+            if let Some(foreign) = assessment.foreign {
+                self.warn_once_of_foreign_child(foreign);
             }
+
             self.czxids.retain(children.iter().map(String::as_str));
             self.position = assessment.position;
             match assessment.turn {
                 Turn::Granted => return Ok(None),
                 Turn::WaitFor(name) => {
-                    let predecessor = queue.path.join(name).map_err(|_| AttemptError::NodeGone)?;
-                    return Ok(Some(predecessor));
+                    let predecessor = self.queue.path.join(name);
+                    return Ok(Some(predecessor.map_err(|_| AttemptError::NodeGone)?));
                 }
-                // If the create was retried, the prefetched list may predate our node.
-                Turn::NodeGone if !fresh => {}
+                // If the create was retried, the prefetched list may predate our node. List again.
+                Turn::NodeGone if is_prefetched => {}
                 Turn::NodeGone => return Err(self.node_gone_error()),
             }
         }
+    }
+
+    /// Fails if an incompatible recipe was using the path before our node was created.
+    async fn check_for_other_recipes(&mut self, children: &[String]) -> Result<(), AttemptError> {
+        let queue = &self.queue;
+        let names = children.iter().map(String::as_str);
+        if let Some(other) = queue.rules.find_conflict(names, self.node.name()) {
+            return Err(conflict(other.to_owned()));
+        }
+        // Leases are checked only once, so wait for a list that includes our node. An earlier list
+        // could miss a lease that was created after that list but before our node.
+        if !self.leases_checked && children.iter().any(|name| name == self.node.name()) {
+            let czxid = self.node.stat().czxid;
+            if let Some(lease) = queue.find_conflicting_lease(children, czxid).await? {
+                return Err(conflict(lease));
+            }
+            self.leases_checked = true;
+        }
+        Ok(())
+    }
+
+    fn warn_once_of_foreign_child(&mut self, child: &str) {
+        if self.warned_foreign_child {
+            return;
+        }
+        self.warned_foreign_child = true;
+        tracing::warn!(
+            path = %self.queue.path,
+            child,
+            "ignoring child node that is not a contender"
+        );
     }
 
     /// Returns the node that this contender must wait for, or `None` if it has acquired the lock.
@@ -552,7 +581,9 @@ impl Contender {
         mut is_first: bool,
     ) -> Result<Option<ZPathBuf>, AttemptError> {
         loop {
-            if std::mem::take(&mut is_first) {
+            if is_first {
+                // Skip only one listing. If the session is not confirmed below, list again.
+                is_first = false;
                 self.position = 0;
                 self.is_new = false;
                 self.lease_nodes = None;
@@ -573,9 +604,12 @@ impl Contender {
     /// Returns whether the holder can read and watch our node in the background, which saves an
     /// uncontended acquire its second round trip.
     ///
-    /// Waiting for that read would prove that the node exists, is ours and is readable. The list
-    /// that was pipelined with the create proves the first two, and an earlier read the third. A
-    /// later deletion fails the background read as quickly as it would trigger the watch.
+    /// That is safe only if everything that the read would prove is already known:
+    ///
+    /// * The node exists and is ours. The list that was pipelined with the create shows this.
+    /// * The ACL lets us read it. An earlier contender's read of its own node shows this.
+    ///
+    /// A later deletion fails the background read as quickly as it would trigger the watch.
     fn can_defer_own_read(&self) -> bool {
         self.is_new && self.queue.can_read_own_nodes.load(Ordering::Relaxed)
     }
@@ -623,8 +657,7 @@ impl Contender {
         } else {
             watched.await
         };
-        let is_own;
-        let mut predecessor_watch = match watched {
+        let (mut predecessor_watch, predecessor_session) = match watched {
             Ok((node, watch)) => {
                 let name = predecessor.name().unwrap_or_default();
                 let known = self.czxids.get(name);
@@ -634,8 +667,7 @@ impl Contender {
                     self.czxids.insert(name, node.stat.czxid);
                     return Ok(false);
                 }
-                is_own = node.stat.ephemeral_owner == self.session();
-                watch
+                (watch, node.stat.ephemeral_owner)
             }
             // The predecessor was deleted after the children were listed. No watch was set, so list
             // them again.
@@ -661,18 +693,27 @@ impl Contender {
                 }
                 event = &mut predecessor_watch => {
                     let event = self.connection.check_event(event)?;
-                    // If the predecessor was in our session, its deletion may be the first event of
-                    // a session expiry that also deletes our node.
-                    return Ok(event.kind == EventKind::Deleted
-                        && !is_own
-                        && self.position == 1
-                        && queue.rules.is_append_only()
-                        && self.connection.has_stayed_connected(self.session()));
+                    let is_deleted = event.kind == EventKind::Deleted;
+                    return Ok(is_deleted && self.is_first_without_predecessor(predecessor_session));
                 }
             }
             // Our node's data changed, which means that another client requested revocation before
             // we acquired the lock. Record the data and set the watch again.
             self.watch_own_node().await?;
         }
+    }
+
+    /// Returns whether the deletion of the predecessor proves that our node is first, so that the
+    /// children need not be listed again.
+    fn is_first_without_predecessor(&self, predecessor_session: SessionId) -> bool {
+        // If the predecessor was in our session, its deletion may be the first event of a session
+        // expiry that also deletes our node.
+        if predecessor_session == self.session() {
+            return false;
+        }
+        // No other node was ahead of ours, and none can have been inserted since.
+        let was_only_node_ahead = self.position == 1 && self.queue.rules.is_append_only();
+        // The list and the deletion must have arrived on the same connection.
+        was_only_node_ahead && self.connection.has_stayed_connected(self.session())
     }
 }

@@ -117,8 +117,8 @@ impl Czxids {
             return;
         }
         let mut known = std::mem::take(&mut self.0);
-        let children = children.into_iter();
         self.0 = children
+            .into_iter()
             .filter_map(|name| known.remove_entry(name))
             .collect();
     }
@@ -141,6 +141,13 @@ enum Rank {
     ByCzxid(Zxid, u32),
 }
 
+/// A child whose name matches one of the queue's roles.
+struct Parsed<'c> {
+    name: &'c str,
+    sequence: Sequence,
+    is_shared: bool,
+}
+
 /// A contender and its sort key. Ties are broken by name, so that all clients agree on the order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Ranked<'c> {
@@ -156,7 +163,9 @@ impl Ranked<'_> {
         let is_downgrade = self.rank == other.rank
             && self.is_shared != other.is_shared
             && matches!(self.rank, Rank::BySequence(_));
-        other < self && !(self.is_shared && other.is_shared) && !is_downgrade
+        let is_ahead = other < self;
+        let are_both_shared = self.is_shared && other.is_shared;
+        is_ahead && !are_both_shared && !is_downgrade
     }
 }
 
@@ -216,13 +225,19 @@ impl QueueRules {
             return None;
         }
         let (_, own) = self.parse(own_name)?;
-        // If both nodes were created after the sequence counter overflowed, their names do not show
-        // which came first, so both are rejected.
         let came_first = |other: Sequence| {
-            !own.is_ordered() || (other.is_ordered() && other.number() < own.number())
+            if own.is_ordered() {
+                other.is_ordered() && other.number() < own.number()
+            } else {
+                // Our node was created after the sequence counter overflowed. If the other was too,
+                // their names do not show which came first, so both are rejected.
+                true
+            }
         };
-        let mut foreign = children.into_iter().filter(|name| !self.is_contender(name));
-        foreign.find(|name| known_contender(name).is_some_and(came_first))
+        children
+            .into_iter()
+            .filter(|name| !self.is_contender(name))
+            .find(|name| known_contender(name).is_some_and(came_first))
     }
 
     pub(crate) fn marker(&self) -> &str {
@@ -236,10 +251,10 @@ impl QueueRules {
     /// overflowed.
     pub(crate) fn name_at_position_of(&self, name: &str) -> Option<String> {
         let (_, number) = self.parse(name)?;
-        let marker = self.marker();
-        number
-            .is_ordered()
-            .then(|| format!("{marker}{:010}", number.number()))
+        if !number.is_ordered() {
+            return None;
+        }
+        Some(format!("{}{:010}", self.marker(), number.number()))
     }
 
     /// Returns whether the child `name` has the same role as this client's contenders.
@@ -249,8 +264,12 @@ impl QueueRules {
 
     /// Returns the markers of all roles, starting with this client's.
     pub(crate) fn markers(&self) -> Vec<String> {
-        let roles = std::iter::once(&self.own).chain(&self.others);
-        roles.map(|role| role.marker.clone()).collect()
+        self.roles().map(|role| role.marker.clone()).collect()
+    }
+
+    /// Returns all roles, starting with this client's.
+    fn roles(&self) -> impl Iterator<Item = &Role> {
+        std::iter::once(&self.own).chain(&self.others)
     }
 
     /// Returns whether node names that use this client's marker can be parsed unambiguously.
@@ -264,10 +283,9 @@ impl QueueRules {
             let name = format!("_c_id-{marker}{number:010}");
             split_name(&name, marker) == Some(("_c_id-", Sequence::new(number)))
         };
-        !marker.contains('/')
-            && [0, i32::MAX, -1, i32::MIN + 1, i32::MIN]
-                .into_iter()
-                .all(round_trips)
+        // The extremes of the sequence counter, which cover each width and sign of the suffix.
+        let numbers = [0, i32::MAX, -1, i32::MIN + 1, i32::MIN];
+        !marker.contains('/') && numbers.into_iter().all(round_trips)
     }
 
     /// Returns whether new nodes are always added to the back of the queue.
@@ -275,8 +293,7 @@ impl QueueRules {
     /// This is `false` if the queue has shared roles. When a writer downgrades its lock, it inserts
     /// a reader node [at its own position](Self::name_at_position_of).
     pub(crate) fn is_append_only(&self) -> bool {
-        let mut roles = std::iter::once(&self.own).chain(&self.others);
-        !roles.any(|role| role.is_shared)
+        !self.roles().any(|role| role.is_shared)
     }
 
     /// Returns whether the child `name` is a contender, meaning that it matches one of the queue's
@@ -287,15 +304,28 @@ impl QueueRules {
 
     /// Returns whether any of `children` would block a new contender from this client.
     pub(crate) fn would_block<'c>(&self, children: impl IntoIterator<Item = &'c str>) -> bool {
-        let mut roles = children.into_iter().filter_map(|name| self.parse(name));
-        roles.any(|(role, _)| !(role.is_shared && self.own.is_shared))
+        children
+            .into_iter()
+            .filter_map(|name| self.parse(name))
+            .any(|(role, _)| !(role.is_shared && self.own.is_shared))
     }
 
     /// Returns the child's role and sequence number, or `None` if it is not a contender.
     fn parse(&self, name: &str) -> Option<(&Role, Sequence)> {
-        std::iter::once(&self.own)
-            .chain(&self.others)
-            .find_map(|role| split_name(name, &role.marker).map(|(_, number)| (role, number)))
+        self.roles().find_map(|role| {
+            let (_, sequence) = split_name(name, &role.marker)?;
+            Some((role, sequence))
+        })
+    }
+
+    /// Like [`parse`](Self::parse), but returns the input for [`rank_all`].
+    fn parse_contender<'c>(&self, name: &'c str) -> Option<Parsed<'c>> {
+        let (role, sequence) = self.parse(name)?;
+        Some(Parsed {
+            name,
+            sequence,
+            is_shared: role.is_shared,
+        })
     }
 
     /// Returns the contenders among `children` in queue order.
@@ -309,13 +339,14 @@ impl QueueRules {
     ) -> Result<Vec<QueueEntry<'c>>, MissingCzxids<'c>> {
         let contenders = children
             .into_iter()
-            .filter_map(|name| Some((self.parse(name)?, name)));
+            .filter_map(|name| self.parse_contender(name));
         let mut contenders = rank_all(contenders.collect(), czxids)?;
         contenders.sort_unstable();
         // A shared contender waits only for exclusive ones. Searching just those keeps a queue of
         // readers from taking quadratic time.
         let mut exclusive = Vec::new();
-        let to_entry = |(index, own): (usize, &Ranked<'c>)| {
+        let mut entries = Vec::with_capacity(contenders.len());
+        for (index, own) in contenders.iter().enumerate() {
             let blocks = |other: &usize| own.waits_for(&contenders[*other]);
             let waits_for = if own.is_shared {
                 exclusive.iter().copied().rfind(blocks)
@@ -323,12 +354,12 @@ impl QueueRules {
                 exclusive.push(index);
                 (0..index).rfind(blocks)
             };
-            QueueEntry {
+            entries.push(QueueEntry {
                 name: own.name,
                 waits_for,
-            }
-        };
-        Ok(contenders.iter().enumerate().map(to_entry).collect())
+            });
+        }
+        Ok(entries)
     }
 
     /// Determines the queue position of the node `own_name` among `children`.
@@ -341,23 +372,27 @@ impl QueueRules {
         own_name: &str,
         czxids: &Czxids,
     ) -> Result<Assessment<'c>, MissingCzxids<'c>> {
-        let own = self.parse(own_name).map(|(_, number)| number);
+        let is_own_ordered = self
+            .parse(own_name)
+            .is_some_and(|(_, sequence)| sequence.is_ordered());
         let mut foreign = None;
         let mut is_present = false;
         let children = children.into_iter();
         let mut contenders = Vec::with_capacity(children.size_hint().0);
         for name in children {
-            let Some((role, number)) = self.parse(name) else {
+            let Some(contender) = self.parse_contender(name) else {
                 foreign = Some(name);
                 continue;
             };
             is_present |= name == own_name;
             // If our node was created before the sequence counter overflowed, all nodes created
             // after the overflow are behind it and can be ignored.
-            if number.is_ordered() || !own.is_some_and(Sequence::is_ordered) {
-                contenders.push(((role, number), name));
+            if is_own_ordered && !contender.sequence.is_ordered() {
+                continue;
             }
+            contenders.push(contender);
         }
+        // Without our node there is nothing to order, so do not make the caller fetch czxids.
         let contenders = if is_present {
             rank_all(contenders, czxids)?
         } else {
@@ -370,16 +405,22 @@ impl QueueRules {
                 foreign,
             });
         };
-        let ahead = contenders.iter().filter(|other| own.waits_for(other));
-        let (position, last) = ahead.fold((0, None), |(count, last), other| {
-            (count + 1, last.max(Some(other)))
-        });
+        let mut position = 0;
+        let mut predecessor: Option<&Ranked<'c>> = None;
+        for blocker in contenders.iter().filter(|other| own.waits_for(other)) {
+            position += 1;
+            // The contenders are not sorted. The closest blocker is the one that sorts last.
+            if predecessor.is_none_or(|closest| blocker > closest) {
+                predecessor = Some(blocker);
+            }
+        }
+        let turn = match predecessor {
+            None => Turn::Granted,
+            Some(predecessor) => Turn::WaitFor(predecessor.name),
+        };
         Ok(Assessment {
+            turn,
             position,
-            turn: match last {
-                None => Turn::Granted,
-                Some(last) => Turn::WaitFor(last.name),
-            },
             foreign,
         })
     }
@@ -395,44 +436,52 @@ pub(crate) fn known_contender(name: &str) -> Option<Sequence> {
 /// Returns the contender with the lowest sequence number, for display.
 #[cfg(any(feature = "jobs", feature = "partitions"))]
 pub(crate) fn first_contender(names: &[String]) -> Option<&String> {
-    let numbered = |name| Some((known_contender(String::as_str(name))?.number(), name));
-    names
-        .iter()
-        .filter_map(numbered)
-        .min()
-        .map(|(_, name)| name)
+    let numbered = names.iter().filter_map(|name| {
+        let sequence = known_contender(name)?;
+        Some((sequence.number(), name))
+    });
+    let (_, first) = numbered.min()?;
+    Some(first)
 }
 
+/// Gives each contender its sort key, without sorting them.
 fn rank_all<'c>(
-    contenders: Vec<((&Role, Sequence), &'c str)>,
+    contenders: Vec<Parsed<'c>>,
     czxids: &Czxids,
 ) -> Result<Vec<Ranked<'c>>, MissingCzxids<'c>> {
     let overflowed = contenders
         .iter()
-        .filter(|((_, number), _)| !number.is_ordered());
+        .filter(|contender| !contender.sequence.is_ordered());
     // If only one node was created after the overflow, it must be last, so its czxid is not needed.
     if overflowed.clone().count() > 1 {
-        let unknown = overflowed.filter(|(_, name)| czxids.get(name).is_none());
-        let unknown: Vec<_> = unknown.map(|(_, name)| *name).collect();
+        let unknown: Vec<_> = overflowed
+            .map(|contender| contender.name)
+            .filter(|name| czxids.get(name).is_none())
+            .collect();
         if !unknown.is_empty() {
             return Err(MissingCzxids(unknown));
         }
     }
-    let rank = |number: Sequence, name| {
-        if number.is_ordered() {
-            return Rank::BySequence(number.number());
-        }
-        let overflow_offset = number.number().wrapping_sub(i32::MAX).cast_unsigned();
-        Rank::ByCzxid(czxids.get(name).unwrap_or_default(), overflow_offset)
-    };
-    Ok(contenders
-        .into_iter()
-        .map(|((role, number), name)| Ranked {
-            rank: rank(number, name),
+    let ranked = contenders.into_iter().map(|contender| {
+        let Parsed {
             name,
-            is_shared: role.is_shared,
-        })
-        .collect())
+            sequence,
+            is_shared,
+        } = contender;
+        let rank = if sequence.is_ordered() {
+            Rank::BySequence(sequence.number())
+        } else {
+            // How far the counter has wrapped: 0 for `i32::MAX`, 1 for `i32::MIN`, and so on.
+            let overflow_offset = sequence.number().wrapping_sub(i32::MAX).cast_unsigned();
+            Rank::ByCzxid(czxids.get(name).unwrap_or_default(), overflow_offset)
+        };
+        Ranked {
+            rank,
+            name,
+            is_shared,
+        }
+    });
+    Ok(ranked.collect())
 }
 
 /// Whether a contender can acquire the lock or must wait.
@@ -528,7 +577,8 @@ pub(crate) fn split_name<'a>(name: &'a str, marker: &str) -> Option<(&'a str, Se
     // the number.
     let widths = [SEQUENCE_DIGITS, SEQUENCE_DIGITS + 1];
     widths.into_iter().find_map(|width| {
-        let (head, suffix) = name.split_at_checked(name.len().checked_sub(width)?)?;
+        let suffix_start = name.len().checked_sub(width)?;
+        let (head, suffix) = name.split_at_checked(suffix_start)?;
         let prefix = head.strip_suffix(marker)?;
         Some((prefix, Sequence::parse(suffix)?))
     })

@@ -141,11 +141,13 @@ impl fmt::Display for Participant {
             SessionId(0) => f.write_str(", no session (remains until deleted)")?,
             session => write!(f, ", session {session}")?,
         }
-        match (self.data.is_empty(), self.data_length) {
-            (true, 0) => Ok(()),
-            (true, bytes) => write!(f, ", {bytes} bytes of data"),
-            (false, _) => write!(f, ", data {:?}", self.id()),
+        if !self.data.is_empty() {
+            write!(f, ", data {:?}", self.id())?;
+        } else if self.data_length > 0 {
+            // The node has data, but it was not read.
+            write!(f, ", {} bytes of data", self.data_length)?;
         }
+        Ok(())
     }
 }
 
@@ -161,18 +163,18 @@ impl fmt::Display for Age {
         const DAY: u64 = 24 * HOUR;
 
         let seconds = self.0.as_secs();
-        let ((large, large_unit), small) = match seconds {
+        let (large, large_unit, small, small_unit) = match seconds {
             0 => return write!(f, "{} ms", self.0.as_millis()),
             1..MINUTE => return write!(f, "{seconds} s"),
-            MINUTE..HOUR => ((seconds / MINUTE, "min"), (seconds % MINUTE, "s")),
-            HOUR..DAY => ((seconds / HOUR, "h"), (seconds % HOUR / MINUTE, "min")),
-            _ => ((seconds / DAY, "d"), (seconds % DAY / HOUR, "h")),
+            MINUTE..HOUR => (seconds / MINUTE, "min", seconds % MINUTE, "s"),
+            HOUR..DAY => (seconds / HOUR, "h", seconds % HOUR / MINUTE, "min"),
+            _ => (seconds / DAY, "d", seconds % DAY / HOUR, "h"),
         };
         write!(f, "{large} {large_unit}")?;
-        match small {
-            (0, _) => Ok(()),
-            (number, unit) => write!(f, " {number} {unit}"),
+        if small > 0 {
+            write!(f, " {small} {small_unit}")?;
         }
+        Ok(())
     }
 }
 

@@ -32,6 +32,7 @@ pub(crate) const MAX_CONCURRENT_READS: usize = 256;
 /// A queue of contenders, along with the settings that this client uses to join it.
 #[derive(Debug)]
 pub(crate) struct WaitQueue {
+    /// A view of `user_client` that retries without limit.
     pub(crate) client: Client,
     /// The client that the recipe was created with. Its retry policy bounds one-shot operations.
     pub(crate) user_client: Client,
@@ -84,6 +85,7 @@ impl WaitQueue {
         if !rules.has_valid_marker() {
             return Err(Error::new(path, ErrorKind::BadName(marker.to_owned())));
         }
+        // Check that a contender's node would have a valid path.
         join_path(&parent, &format!("{marker}0000000000"))?;
         let bytes = options.data.as_ref().map_or(0, Bytes::len);
         check_limit(path, bytes, MAX_DATA_BYTES)?;
@@ -105,8 +107,10 @@ impl WaitQueue {
 
     /// Returns the data for a new contender node.
     pub(crate) fn data(&self) -> Bytes {
-        let given = self.data.clone();
-        given.unwrap_or_else(|| self.client.default_data())
+        match &self.data {
+            Some(data) => data.clone(),
+            None => self.client.default_data(),
+        }
     }
 
     /// Waits for the deletes of the contenders that this client has dropped, so that they do not
@@ -119,7 +123,8 @@ impl WaitQueue {
         self.client.flush_background_deletes(self.path()).await;
     }
 
-    /// Returns whether the node of `share` is in this queue, of the recipe at `location`.
+    /// Returns whether the node of `share` is still a contender in this queue. `location`
+    /// identifies the recipe that the queue belongs to.
     pub(crate) fn contains(&self, location: &Location, share: &Share) -> bool {
         let name = share.hold().path().name().unwrap_or_default();
         share.grant.location == *location
@@ -135,7 +140,8 @@ impl WaitQueue {
 
     /// Fetches the current number of contenders.
     pub(crate) async fn fetch_count(&self) -> Result<u32, zk_client::Error> {
-        Ok(self.count(&child_names(&self.client, self.path()).await?))
+        let children = child_names(&self.client, self.path()).await?;
+        Ok(self.count(&children))
     }
 
     /// Counts the contenders among `children`.
@@ -157,11 +163,13 @@ impl WaitQueue {
         let leases = reads.get_data(leases_path);
         let results = reads.commit().await?;
         let leases = results.get(leases).ok();
+        let children = match results.get(children) {
+            Ok(children) => children.clone(),
+            Err(error) if error.is_no_node() => Vec::new(),
+            Err(error) => return Err(error),
+        };
         Ok(Listing {
-            children: match results.get(children) {
-                Err(error) if error.is_no_node() => Vec::new(),
-                children => children?.clone(),
-            },
+            children,
             lease_nodes: leases.map(|leases| leases.stat.num_children.cast_unsigned()),
         })
     }
@@ -176,27 +184,27 @@ impl WaitQueue {
         czxid: Zxid,
     ) -> Result<Option<String>, zk_client::Error> {
         let [_, leases] = SEMAPHORE_CHILDREN;
-        if !(self.rules.rejects_other_recipes() && children.iter().any(|name| name == leases)) {
+        if !self.rules.rejects_other_recipes() || !children.iter().any(|name| name == leases) {
             return Ok(None);
         }
-        let found = match self
+        let names = match self
             .client
             .get_children(self.child_path(leases))
             .send()
             .await
         {
-            Ok(found) => found.names,
+            Ok(children) => children.names,
             // The node was deleted in the meantime, or this client may not read the leases.
             Err(error) if error.is_no_node() || error.is_no_auth() => {
                 return Ok(None);
             }
             Err(error) => return Err(error),
         };
-        let found = found
+        let lease_paths = names
             .iter()
             .filter(|name| split_name(name, LEASE_NAME).is_some())
             .map(|name| format!("{leases}/{name}"));
-        find_older(&self.client, self.path(), found.collect(), czxid).await
+        find_older(&self.client, self.path(), lease_paths.collect(), czxid).await
     }
 
     /// Returns the contenders in queue order, and the children that are not contenders.
@@ -323,8 +331,8 @@ impl WaitQueue {
     /// Cancel safe.
     pub(crate) async fn wait_until_any_gone(&self, names: &[&str]) -> Result<(), AttemptError> {
         let is_gone = |children: &[String]| {
-            let exists = |name: &&str| children.iter().any(|child| child == name);
-            (!names.iter().all(exists)).then_some(())
+            let is_missing = |name: &&str| !children.iter().any(|child| child == name);
+            names.iter().any(is_missing).then_some(())
         };
         wait_until::children(&self.client, self.path(), is_gone).await
     }
