@@ -50,6 +50,8 @@ impl ActiveTerm {
         }
     }
 
+    /// Returns why the term ended. A loss takes precedence over a request to step down, which takes
+    /// precedence over `self.end`.
     fn reason(&self) -> TermEnd {
         match self.watcher.state() {
             LockState::Lost(loss) if loss != LossReason::Resigned => TermEnd::Lost(loss),
@@ -73,6 +75,7 @@ impl Drop for ActiveTerm {
             TermEnd::MayHaveExpired => log.on_abandoned(),
             _ => {}
         }
+        // If a warning has reported the loss, do not also log a release.
         if log.has_logged_loss() {
             return;
         }

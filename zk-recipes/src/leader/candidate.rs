@@ -3,6 +3,10 @@
 //! A candidate waits for leadership in a [wait queue](crate::contender) and tracks its progress
 //! with the state machine in [`state`](super::state). The latch or selector decides when to step
 //! down.
+//!
+//! A candidate is `Enqueuing` until it has a node, `Queued` while other participants are ahead, and
+//! then `Leading`. The `Leading` state owns a guard for the term. [`Candidate::apply`] returns that
+//! guard when the state changes, and the caller releases or drops it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -15,8 +19,8 @@ use super::active_term::ActiveTerm;
 use super::state::{CandidateState, LeaderState, ReportedState, Term};
 use super::term_end::TermEnd;
 use super::wording::Wording;
+use crate::contender::Acquisition;
 use crate::contender::wait_queue::WaitQueue;
-use crate::contender::{Acquisition, Contender};
 use crate::error::{ElectionError, Error, ErrorKind};
 use crate::guard::share::{Leader, Share};
 use crate::guard::{FencingToken, Guard, GuardWatcher, LockState};
@@ -33,6 +37,15 @@ pub(super) enum Recipe {
     Selector,
 }
 
+/// What a [`Candidate`] does after the server has refused a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum OnRefusal {
+    /// Report the error, and rejoin the election after a backoff.
+    Retry,
+    /// Return the error.
+    Fail,
+}
+
 #[derive(Debug)]
 pub(super) struct Candidate {
     recipe: Recipe,
@@ -42,30 +55,38 @@ pub(super) struct Candidate {
     pub(super) state: watch::Sender<CandidateState<Guard>>,
     /// The most recent request to end a term early, with the fencing token of that term.
     step_down: watch::Sender<Option<(FencingToken, TermEnd)>>,
-    /// Whether the candidate rejoins the election after the server has refused a request.
-    retries_refusals: bool,
+    on_refusal: OnRefusal,
+    /// Whether the candidate has ever been queued or elected.
     has_joined: AtomicBool,
     /// The latest refusal, if the candidate has never joined the election.
     pub(super) join_error: Mutex<Option<Error>>,
 }
 
-/// The progress of one run of a selector, whose candidate is shared with its other runs.
+/// The progress of one run of a selector.
 ///
-/// The value becomes `true` when the run joins the election. The channel closes when the run ends,
-/// before the next run starts.
+/// All runs of a selector share one candidate and take turns, so the candidate's state may belong
+/// to an earlier or a later run.
 #[derive(Clone, Debug)]
-pub(super) struct RunWatcher(pub(super) watch::Receiver<bool>);
+pub(super) struct RunWatcher {
+    /// Becomes `true` when the run joins the election. The channel closes when the run ends, before
+    /// the next run starts.
+    pub(super) has_started: watch::Receiver<bool>,
+}
 
 impl RunWatcher {
-    /// Returns the run's state, or `None` if the candidate's state belongs to this run.
+    /// Returns the state to report for a run that has ended or has not started. Returns `None`
+    /// while the run is active, because the candidate's state then belongs to it.
     ///
     /// The caller must hold the lock on the candidate's state.
     fn inactive_state(&self) -> Option<CandidateState<Guard>> {
-        if self.0.has_changed().is_err() {
-            return Some(CandidateState::Closed(None));
+        let has_ended = self.has_started.has_changed().is_err();
+        if has_ended {
+            Some(CandidateState::Closed(None))
+        } else if *self.has_started.borrow() {
+            None
+        } else {
+            Some(CandidateState::Enqueuing)
         }
-        let has_started = *self.0.borrow();
-        (!has_started).then_some(CandidateState::Enqueuing)
     }
 }
 
@@ -95,7 +116,7 @@ impl Candidate {
         wording: &'static Wording,
         id: String,
         queue: WaitQueue,
-        retries_refusals: bool,
+        on_refusal: OnRefusal,
     ) -> Self {
         let state = match recipe {
             Recipe::Latch => CandidateState::Enqueuing,
@@ -108,7 +129,7 @@ impl Candidate {
             queue: Arc::new(queue),
             state: watch::Sender::new(state),
             step_down: watch::Sender::new(None),
-            retries_refusals,
+            on_refusal,
             has_joined: AtomicBool::new(false),
             join_error: Mutex::new(None),
         }
@@ -128,8 +149,8 @@ impl Candidate {
     /// Waits until this candidate is elected, rejoining the queue after session expiry.
     ///
     /// Stores the leadership guard in `self.state` and returns the term. Returns `None` if
-    /// `timeout` expires while other participants are ahead. If there is no timeout, this also
-    /// rejoins after a request was refused or closed the connection.
+    /// `timeout` expires while other participants are ahead. With [`OnRefusal::Retry`] and no
+    /// timeout, this also rejoins after a request was refused or closed the connection.
     ///
     /// # Cancellation
     ///
@@ -153,12 +174,7 @@ impl Candidate {
                     return Ok(Some(ActiveTerm::start(self, weak, watcher)));
                 }
                 Ok(None) => return Ok(None),
-                // No retry helps on an unsupported server.
-                Err(AttemptError::Request(error))
-                    if timeout.is_unlimited()
-                        && self.retries_refusals
-                        && error.code() != Some(zk_client::ErrorCode::UNIMPLEMENTED) =>
-                {
+                Err(AttemptError::Request(error)) if self.should_retry(&error, timeout) => {
                     self.back_off(acquisition, error, &mut backoff).await;
                 }
                 Err(error) => acquisition.recover(error).await?,
@@ -166,9 +182,17 @@ impl Candidate {
         }
     }
 
+    /// Returns whether to rejoin the election after a request has failed with `error`.
+    fn should_retry(&self, error: &zk_client::Error, timeout: &WaitTimeout) -> bool {
+        // No retry helps on an unsupported server.
+        let is_unsupported = error.code() == Some(zk_client::ErrorCode::UNIMPLEMENTED);
+        self.on_refusal == OnRefusal::Retry && timeout.is_unlimited() && !is_unsupported
+    }
+
     /// Leaves the queue after a refused request, reports it, and waits before the next attempt.
     ///
-    /// This does not return while deletes are refused too, or the attempts would pile up nodes.
+    /// If the server also refuses to delete the candidate's node, this repeats those steps instead
+    /// of returning. Otherwise each attempt would leave another node in the queue.
     async fn back_off(
         &self,
         acquisition: &mut Acquisition,
@@ -196,6 +220,8 @@ impl Candidate {
         *self.join_error.lock() = None;
     }
 
+    /// Joins the queue, publishes the `Queued` state if other participants are ahead, and waits to
+    /// be elected. Returns `None` on timeout.
     async fn acquire_once(
         self: &Arc<Self>,
         acquisition: &mut Acquisition,
@@ -203,17 +229,20 @@ impl Candidate {
     ) -> Result<Option<Guard>, AttemptError> {
         drop(self.apply(CandidateState::Enqueuing));
         acquisition.enqueue().await?;
-        let is_waiting = |contender: &&Contender| contender.position() > 0;
-        if let Some(contender) = acquisition.contender().filter(is_waiting) {
+        if let Some(contender) = acquisition.contender()
+            && contender.position() > 0
+        {
             self.on_joined();
             drop(self.apply(CandidateState::Queued(contender.path().as_str().to_owned())));
         }
-        let acquired = acquisition.acquire_once(timeout).await?;
-        let leader = Some(Arc::downgrade(self) as Weak<dyn Leader>);
+        let Some(hold) = acquisition.acquire_once(timeout).await? else {
+            return Ok(None);
+        };
         let path = self.queue.path();
-        let acquired =
-            acquired.inspect(|hold| hold.log_as(self.wording.role, path, Some(&self.id)));
-        Ok(acquired.map(|hold| Guard::from_shares(path, vec![Share::new(path, hold, leader)])))
+        hold.log_as(self.wording.role, path, Some(&self.id));
+        let leader = Arc::downgrade(self) as Weak<dyn Leader>;
+        let share = Share::new(path, hold, Some(leader));
+        Ok(Some(Guard::from_shares(path, vec![share])))
     }
 
     /// Leaves the queue, and waits until the candidate's node is deleted or its session ends.
@@ -241,8 +270,10 @@ impl Candidate {
     /// Returns the state of one run of a selector.
     pub(super) fn run_state(&self, run: &RunWatcher) -> LeaderState {
         let current = self.state.borrow();
-        let inactive = run.inactive_state();
-        inactive.as_ref().unwrap_or(&*current).state()
+        match run.inactive_state() {
+            Some(inactive) => inactive.state(),
+            None => current.state(),
+        }
     }
 
     /// Returns a stream of states. For a latch or one `run` of a selector, it ends at `Closed`.
@@ -310,9 +341,10 @@ impl Candidate {
 
 impl Leader for Candidate {
     fn resign(&self, term: FencingToken) {
-        let mut own = None;
-        // Under the state's lock, so that subscribers see why the term ended, and the latch's task
-        // cannot rejoin the queue in between.
+        // Declared outside the closure, so that it is dropped after the state is unlocked.
+        let mut latch_guard = None;
+        // Resign and leave `Leading` under one lock on the state. Subscribers then see why the term
+        // ended, and the latch's task cannot rejoin the queue between the two steps.
         self.state.send_if_modified(|state| {
             if let CandidateState::Leading(guard) = state
                 && guard.fencing_token() == term
@@ -321,10 +353,11 @@ impl Leader for Candidate {
                 // A selector first gives its job the grace period.
                 if self.recipe == Recipe::Latch {
                     guard.resign();
-                    own = state.apply(CandidateState::Enqueuing);
+                    latch_guard = state.apply(CandidateState::Enqueuing);
                 }
             }
-            own.is_some()
+            // Notify the subscribers only if the state has changed.
+            latch_guard.is_some()
         });
     }
 }
@@ -339,6 +372,7 @@ pub(super) async fn release(guard: Guard) -> Result<(), Error> {
     }
 }
 
+/// The state of one [`Candidate::state_changes`] stream.
 struct Source {
     state: watch::Receiver<CandidateState<Guard>>,
     /// The run to report, or `None` to report all runs.
@@ -348,6 +382,7 @@ struct Source {
     has_ended: bool,
 }
 
+/// Waits for the next state to report. Returns `None` at the end of the stream.
 async fn next_state(mut source: Source) -> Option<(LeaderState, Source)> {
     if source.has_ended {
         return None;
@@ -367,14 +402,17 @@ async fn next_state(mut source: Source) -> Option<(LeaderState, Source)> {
         if sender_dropped {
             return None;
         }
+        // The candidate's state is not the only source of changes: the run can start or end, and
+        // the reported term can be suspended, resumed or lost.
         let term = source.reported.term();
-        let term = OptionFuture::from(term.map(|(term, state)| term.changed(state)));
-        let run = OptionFuture::from(source.run.as_mut().map(|run| run.0.changed()));
+        let term_changed = OptionFuture::from(term.map(|(term, state)| term.changed(state)));
+        let run_changed =
+            OptionFuture::from(source.run.as_mut().map(|run| run.has_started.changed()));
         tokio::select! {
             biased;
             changed = source.state.changed() => sender_dropped = changed.is_err(),
-            Some(_) = run => {}
-            Some(_) = term => {}
+            Some(_) = run_changed => {}
+            Some(_) = term_changed => {}
         }
     }
 }

@@ -67,7 +67,10 @@ impl LeaderSelectorHandle {
         run: impl Future<Output = Result<Unreleased, Error>> + Send + 'static,
     ) -> Self {
         let (result_tx, result) = watch::channel(None);
-        tokio::spawn(async move { drop(result_tx.send_replace(Some(run.await))) });
+        tokio::spawn(async move {
+            let result = run.await;
+            result_tx.send_replace(Some(result));
+        });
         Self {
             selector,
             watcher,
@@ -133,7 +136,8 @@ impl LeaderSelectorHandle {
             };
             let queue = &self.selector.candidate.queue;
             queue.flush_deletes().await;
-            // If the background delete was refused, so is this one.
+            // Delete the node once more to learn the result. If the server refused the background
+            // delete, it refuses this one too. If that delete succeeded, this one gets `NoNode`.
             match queue.client.delete(&node).unique_name().idempotent().await {
                 Err(error) if error.code().is_some() && !error.is_no_node() => {
                     Err(Error::from_write(queue.path(), error))
@@ -185,18 +189,23 @@ impl LeaderSelectorHandle {
         Box::pin(async move {
             coop::consume_budget().await;
             let shutdown = self.shutdown.token();
-            tokio::select! {
+            let result = tokio::select! {
                 biased;
                 result = self.result() => result,
                 () = shutdown.cancelled() => self.with_shutdown_timeout(self.result()).await,
-            }
-            .map(drop)
+            };
+            result.map(|_unreleased| ())
         })
     }
 
     async fn result(&self) -> Result<Unreleased, Error> {
-        let path = self.selector.path();
-        let lost = || Err(Error::lost(path, LossReason::RuntimeShutdown));
-        task_result(self.result.clone()).await.unwrap_or_else(lost)
+        match task_result(self.result.clone()).await {
+            Some(result) => result,
+            // The task was dropped before it could finish.
+            None => Err(Error::lost(
+                self.selector.path(),
+                LossReason::RuntimeShutdown,
+            )),
+        }
     }
 }

@@ -188,6 +188,7 @@ impl LeaderTerm {
 /// The supervisor of a job during one term.
 pub(super) struct JobRunner {
     runner: Runner,
+    /// Runs [`signal_job`]. When it completes, the job must be dropped.
     grace_period_ended: BoxFuture<'static, Error>,
     /// Why the job's token was canceled.
     signaled: Arc<OnceLock<TermEnd>>,
@@ -197,6 +198,34 @@ pub(super) struct JobRunner {
 }
 
 pub(super) type Panic = Box<dyn Any + Send>;
+
+/// How a term's job ended.
+#[derive(Clone, Copy)]
+pub(super) enum JobEnd<'a> {
+    ReturnedOk,
+    ReturnedErr,
+    /// The job did not return, because it was stopped or it panicked.
+    Stopped(&'a Error),
+}
+
+impl<'a> JobEnd<'a> {
+    pub(super) fn of<T, E>(result: &'a Result<Result<T, E>, Error>) -> Self {
+        match result {
+            Ok(Ok(_)) => Self::ReturnedOk,
+            Ok(Err(_)) => Self::ReturnedErr,
+            Err(error) => Self::Stopped(error),
+        }
+    }
+
+    /// Returns whether the job returned an error or panicked.
+    pub(super) fn is_failure(self) -> bool {
+        match self {
+            Self::ReturnedOk => false,
+            Self::ReturnedErr => true,
+            Self::Stopped(error) => is_job_failure(error),
+        }
+    }
+}
 
 impl JobRunner {
     pub(super) fn new(
@@ -240,15 +269,11 @@ impl JobRunner {
     }
 
     /// Records why the term ended, after the job has been dropped. Returns the job's panic too.
-    pub(super) fn finish(
-        mut self,
-        has_failed: bool,
-        has_returned: bool,
-    ) -> (ActiveTerm, Option<Panic>) {
+    pub(super) fn finish(mut self, end: JobEnd<'_>) -> (ActiveTerm, Option<Panic>) {
         self.term.end = match self.signaled.get() {
             Some(reason) => *reason,
-            None if has_failed => TermEnd::JobFailed,
-            None if has_returned => TermEnd::JobCompleted,
+            None if end.is_failure() => TermEnd::JobFailed,
+            None if matches!(end, JobEnd::ReturnedOk) => TermEnd::JobCompleted,
             // A close stops the job before the term's state shows the loss.
             None if is_closing(&self.term.candidate.queue.client) => {
                 TermEnd::Lost(LossReason::ClientClosed)
@@ -266,12 +291,15 @@ impl Supervisor for JobRunner {
             return Poll::Ready(Err(error));
         }
         let mut panic = None;
-        ready!(self.runner.poll(cx, &mut |cx| {
-            catch_unwind(AssertUnwindSafe(|| job(cx))).unwrap_or_else(|payload| {
+        // To the runner, a job that panics has completed.
+        let mut poll_job = |cx: &mut Context<'_>| match catch_unwind(AssertUnwindSafe(|| job(cx))) {
+            Ok(poll) => poll,
+            Err(payload) => {
                 panic = Some(payload);
                 Poll::Ready(())
-            })
-        }))?;
+            }
+        };
+        ready!(self.runner.poll(cx, &mut poll_job))?;
         let Some(panic) = panic else {
             return Poll::Ready(Ok(()));
         };
@@ -320,7 +348,7 @@ async fn signal_job(
     };
     signaled.get_or_init(|| reason);
     if reason == TermEnd::MayHaveExpired {
-        // The cause may be gone by the time the job has stopped.
+        // Log this now, because the session may have recovered by the time the job has stopped.
         watcher.last_hold().log.on_abandoned();
     }
     cancellation.cancel();
@@ -340,15 +368,15 @@ async fn signal_job(
 async fn deadline_within(client: &Client, term: &GuardWatcher, warning: Duration) {
     let mut jumps = client.deadline_jumps();
     loop {
-        match term.safe_for().saturating_sub(warning) {
-            // The term is lost, and `run` reports the reason.
-            Duration::ZERO if term.state().is_final() || is_closing(client) => {
-                std::future::pending().await
-            }
-            Duration::ZERO => return,
-            remaining => {
-                let _ = timeout(remaining, jumps.changed()).await;
-            }
+        let remaining = term.safe_for().saturating_sub(warning);
+        if remaining.is_zero() {
+            break;
         }
+        // Sleep until the warning is due or the deadline jumps, and then check again.
+        let _ = timeout(remaining, jumps.changed()).await;
+    }
+    if term.state().is_final() || is_closing(client) {
+        // The term is lost, not close to its deadline. Let the runner report the reason.
+        std::future::pending().await
     }
 }

@@ -15,7 +15,7 @@ use zk_client::{Client, IntoPath};
 
 use super::LeaderState;
 use super::active_term::ActiveTerm;
-use super::candidate::{Candidate, Recipe, candidate, release};
+use super::candidate::{Candidate, OnRefusal, Recipe, candidate, release};
 use super::state::CandidateState;
 use super::term_end::TermEnd;
 use super::wording::Wording;
@@ -162,7 +162,7 @@ impl LeaderLatchBuilder {
             &Wording::ELECTION,
             self.id,
             queue,
-            true,
+            OnRefusal::Retry,
         ));
         let (left_tx, left) = watch::channel(None);
         let closer = Arc::new(Closer {
@@ -300,27 +300,35 @@ impl LeaderLatch {
         timeout: &'a WaitTimeout,
     ) -> BoxFuture<'a, Result<Option<Guard>, Error>> {
         Box::pin(async move {
-            // The leader returns without waiting, so a loop over terms would never yield.
+            // A latch that already leads returns without waiting. Without this, a caller's loop
+            // around `leadership` might never yield to the runtime.
             coop::consume_budget().await;
             let mut state = self.candidate.state.subscribe();
             loop {
-                let (term, is_queued) = match &*state.borrow_and_update() {
+                // A term that is suspended, or that has just ended.
+                let mut unconfirmed_term = None;
+                let mut is_queued = false;
+                match &*state.borrow_and_update() {
                     CandidateState::Closed(error) => return Err(self.closed_error(error.as_ref())),
                     CandidateState::Leading(guard) if guard.is_held() => {
                         return Ok(Some(guard.clone()));
                     }
-                    CandidateState::Leading(guard) => (Some(guard.watcher()), false),
-                    CandidateState::Queued(_) => (None, true),
-                    CandidateState::Enqueuing => match &*self.candidate.join_error.lock() {
-                        Some(error) => return Err(error.clone()),
-                        None => (None, false),
-                    },
-                };
-                let resolved = term.as_ref().map(|term| term.changed(LockState::Suspended));
+                    CandidateState::Leading(guard) => unconfirmed_term = Some(guard.watcher()),
+                    CandidateState::Queued(_) => is_queued = true,
+                    CandidateState::Enqueuing => {
+                        if let Some(error) = &*self.candidate.join_error.lock() {
+                            return Err(error.clone());
+                        }
+                    }
+                }
+                let resolved = unconfirmed_term
+                    .as_ref()
+                    .map(|term| term.changed(LockState::Suspended));
                 tokio::select! {
                     biased;
                     _ = state.changed() => {}
-                    // If the term has ended instead, wait for the latch task to update the state.
+                    // The term has resumed. If it has ended instead, the pattern does not match,
+                    // and the wait continues until the latch's task updates the state.
                     Some(LockState::Held) = OptionFuture::from(resolved) => {}
                     () = timeout.expired(), if is_queued => return Ok(None),
                 }
@@ -329,8 +337,10 @@ impl LeaderLatch {
     }
 
     fn closed_error(&self, error: Option<&Error>) -> Error {
-        let closed = || self.candidate.error(ElectionError::Closed);
-        error.cloned().unwrap_or_else(closed)
+        match error {
+            Some(error) => error.clone(),
+            None => self.candidate.error(ElectionError::Closed),
+        }
     }
 
     /// Ends the current term and rejoins the election at the back of the queue.
@@ -420,6 +430,7 @@ struct LatchTask {
     candidate: Arc<Candidate>,
     unreleased: UnreleasedGuard,
     left: watch::Sender<Option<Result<(), Error>>>,
+    /// The current term. Dropping it reports that the term has ended.
     term: Option<ActiveTerm>,
 }
 
@@ -444,21 +455,29 @@ impl LatchTask {
             () = self.left.closed() => Ok(()),
             result = self.leave(acquisition) => result,
         };
-        // Report the end of the term before `close` returns, unless guards keep the term alive.
-        self.term.take_if(|term| term.watcher.state().is_final());
+        // If the term has ended, report that before `close` returns.
+        if let Some(term) = &self.term
+            && term.watcher.state().is_final()
+        {
+            self.term = None;
+        }
         self.left.send_replace(Some(result));
+        // Otherwise guards keep the term alive. Wait, so that its end is not reported early.
         if let Some(term) = &self.term {
             term.watcher.ended().await;
         }
     }
 
+    /// Waits for one term after another. Returns the error that ends the latch's participation.
     async fn lead(&mut self, acquisition: &mut Acquisition) -> AttemptError {
         let no_timeout = WaitTimeout::default();
         loop {
             match self.candidate.wait_for_term(acquisition, &no_timeout).await {
                 Ok(None) => {}
                 Ok(Some(term)) => {
-                    if self.term.insert(term).watcher.ended().await == LockState::Released {
+                    let term = self.term.insert(term);
+                    let final_state = term.watcher.ended().await;
+                    if final_state == LockState::Released {
                         // The latch was closed. Do not rejoin the queue, because that would briefly
                         // create an unneeded node.
                         return AttemptError::Closed;
@@ -481,6 +500,7 @@ impl LatchTask {
         drop(self.candidate.apply(CandidateState::Closed(Some(error))));
     }
 
+    /// Deletes the latch's node, whether it was the leader or a waiter when it was closed.
     async fn leave(&self, acquisition: Acquisition) -> Result<(), Error> {
         let guard = self.unreleased.lock().take();
         match guard {

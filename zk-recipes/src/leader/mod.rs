@@ -10,6 +10,7 @@
 // | `candidate` | Joining the queue and publishing the state, for both latch and selector |
 // | `state` | State transitions and subscriber notifications; performs no I/O |
 // | `active_term` | Logging the start and end of each term |
+// | `term_end` | The reasons for which a term ends |
 // | `participants` | Reading the front of the queue |
 // | `job` | Running, signaling and dropping a selector's job |
 // | `requeue` | The delay between a selector's terms; performs no I/O |

@@ -105,8 +105,10 @@ struct Source {
     watch: Option<OneshotWatch>,
 }
 
+/// The stream's previous item, which it must not repeat.
 #[derive(PartialEq)]
 enum LastYielded {
+    /// There is no item yet, or it was an error.
     Initial,
     NoLeader,
     /// The leader's node path and data version.
@@ -116,12 +118,21 @@ enum LastYielded {
 async fn next_leader(mut source: Source) -> (Result<Option<Participant>, Error>, Source) {
     let next = source.next().await;
     let next = next.map_err(|error| Error::from_attempt(source.queue.path(), error));
-    source.last = match &next {
-        Ok(None) => LastYielded::NoLeader,
-        Ok(Some((leader, version))) => LastYielded::Leader(leader.path.clone(), *version),
-        Err(_) => LastYielded::Initial,
+    let item = match next {
+        Ok(None) => {
+            source.last = LastYielded::NoLeader;
+            Ok(None)
+        }
+        Ok(Some((leader, version))) => {
+            source.last = LastYielded::Leader(leader.path.clone(), version);
+            Ok(Some(leader))
+        }
+        Err(error) => {
+            source.last = LastYielded::Initial;
+            Err(error)
+        }
     };
-    (next.map(|leader| leader.map(|(leader, _)| leader)), source)
+    (item, source)
 }
 
 impl Source {

@@ -15,8 +15,9 @@ pub(super) fn leader(queue: &WaitQueue) -> Operation<'_, Option<Participant>> {
     })
 }
 
+/// Lists the queue, and reads its nodes from the front until one still exists.
 async fn read_leader(queue: &WaitQueue) -> Result<Option<Participant>, zk_client::Error> {
-    let name = |path: &ZPathBuf| path.name().unwrap_or_default().to_owned();
+    let name_of = |path: &ZPathBuf| path.name().unwrap_or_default().to_owned();
     // If every listed participant is gone, list again. Others may have joined in the meantime, so
     // the queue may never have been empty.
     loop {
@@ -28,7 +29,7 @@ async fn read_leader(queue: &WaitQueue) -> Result<Option<Participant>, zk_client
         let mut batch_size = 1;
         while !unread.is_empty() {
             let (batch, rest) = unread.split_at(unread.len().min(batch_size));
-            let names: Vec<_> = batch.iter().map(name).collect();
+            let names: Vec<_> = batch.iter().map(name_of).collect();
             let mut nodes = queue.read_contenders(&names).await?;
             for (path, name) in batch.iter().zip(&names) {
                 if let Some(node) = nodes.remove(name) {

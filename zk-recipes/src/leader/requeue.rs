@@ -20,14 +20,16 @@ impl RequeueDelay {
 
     /// Records a term that lasted for `duration`, and returns the delay before rejoining.
     pub(super) fn after_term(&mut self, duration: Duration, job_failed: bool) -> Duration {
-        if !job_failed || duration >= self.max {
+        if !job_failed {
+            self.backoff.reset();
+            // Terms start at least `min` apart.
+            return self.min.saturating_sub(duration);
+        }
+        // A failure after a long term starts the backoff over.
+        if duration >= self.max {
             self.backoff.reset();
         }
-        if job_failed {
-            self.backoff.next_delay()
-        } else {
-            self.min.saturating_sub(duration)
-        }
+        self.backoff.next_delay()
     }
 }
 

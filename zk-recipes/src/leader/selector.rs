@@ -3,6 +3,14 @@
 //!
 //! As in Curator, a selector uses the same queue nodes as a mutex. The election is driven entirely
 //! by the future that `run` returns or `spawn` spawns.
+//!
+//! Each call to `run`, `run_timeout` or `spawn` is a [`Run`]. It waits for earlier runs of the same
+//! selector, and then repeats these steps in [`Run::terms`]:
+//!
+//! 1. `start_term` joins the queue and waits to be elected.
+//! 2. A [`JobRunner`] polls the job until it returns, panics or must stop. The job is then dropped.
+//! 3. `end_term` leaves the `Leading` state, and decides whether to requeue.
+//! 4. `finish` or `requeue` releases leadership. `requeue` then waits for the requeue delay.
 
 use std::panic::resume_unwind;
 use std::sync::Arc;
@@ -17,9 +25,9 @@ use zk_client::{Client, IntoPath};
 
 use super::LeaderState;
 use super::active_term::ActiveTerm;
-use super::candidate::{Candidate, Recipe, RunWatcher, candidate, release};
+use super::candidate::{Candidate, OnRefusal, Recipe, RunWatcher, candidate, release};
 use super::handle::{LeaderSelectorHandle, Unreleased};
-use super::job::{JobRunner, LeaderTerm, Panic, is_job_failure};
+use super::job::{JobEnd, JobRunner, LeaderTerm, Panic, is_job_failure};
 use super::requeue::RequeueDelay;
 use super::state::CandidateState;
 use super::term_end::TermEnd;
@@ -95,6 +103,7 @@ struct Control {
     options: Options,
     /// The fencing token of the most recent term in which `requeue` was called.
     requeue: watch::Sender<Option<FencingToken>>,
+    /// Held by the active run, so that concurrent runs take turns.
     run_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -204,19 +213,30 @@ impl LeaderSelectorBuilder {
             let reason = "the minimum requeue delay must be positive and not exceed the maximum";
             return Err(Error::new(self.path, ErrorKind::InvalidArgument(reason)));
         }
+        // Without an id, the node gets the client's default data.
+        let data = if self.id.is_empty() {
+            None
+        } else {
+            Some(self.id.clone().into())
+        };
         let options = QueueOptions {
-            data: (!self.id.is_empty()).then(|| self.id.clone().into()),
+            data,
             fail_on_session_loss: false,
         };
         let rules = QueueRules::new(Role::exclusive(LOCK_NAME)).reject_other_recipes();
         let queue = WaitQueue::new(&self.client, &self.path, rules, options)?;
+        let on_refusal = if self.options.auto_requeue {
+            OnRefusal::Retry
+        } else {
+            OnRefusal::Fail
+        };
         Ok(LeaderSelector {
             candidate: Arc::new(Candidate::new(
                 Recipe::Selector,
                 self.wording,
                 self.id,
                 queue,
-                self.options.auto_requeue,
+                on_refusal,
             )),
             control: Arc::new(Control {
                 options: self.options,
@@ -325,7 +345,9 @@ impl LeaderSelector {
         let mut run = self.new_run(WaitTimeout::default());
         run.shutdown = shutdown.clone();
         run.is_spawned = true;
-        let watcher = run.has_started.subscribe();
+        let watcher = RunWatcher {
+            has_started: run.has_started.subscribe(),
+        };
         // Start now if possible, so that the selector does not report `Closed`.
         run.participation = Participation::try_start(self, &run.has_started);
         let selector = self.clone();
@@ -336,6 +358,7 @@ impl LeaderSelector {
                 Err(error) => error,
             };
             match error.kind() {
+                // A shutdown is not an error.
                 ErrorKind::Election(ElectionError::Closed) => return Ok(run.unreleased.take()),
                 // The application asked for these, so they are not worth a warning.
                 ErrorKind::Closed
@@ -345,7 +368,7 @@ impl LeaderSelector {
             }
             Err(error)
         };
-        LeaderSelectorHandle::spawn(self.clone(), RunWatcher(watcher), shutdown, task)
+        LeaderSelectorHandle::spawn(self.clone(), watcher, shutdown, task)
     }
 
     /// Waits to become leader, runs `job`, and then releases leadership.
@@ -511,8 +534,12 @@ impl LeaderSelector {
         let CandidateState::Leading(guard) = &*state else {
             return false;
         };
-        let term = Some(guard.fencing_token());
-        !self.control.options.auto_requeue && self.control.requeue.send_replace(term) != term
+        if self.control.options.auto_requeue {
+            return false;
+        }
+        let this_term = Some(guard.fencing_token());
+        let previous_request = self.control.requeue.send_replace(this_term);
+        previous_request != this_term
     }
 
     /// Ends the current term: signals the job, drops it after the
@@ -534,31 +561,13 @@ struct Run {
     /// The limit on the wait for the next term.
     timeout: WaitTimeout,
     delay: RequeueDelay,
+    /// Whether the run belongs to a [`LeaderSelectorHandle`], rather than to a caller of `run`.
     is_spawned: bool,
     /// The sender for a [`RunWatcher`]. It must be dropped before `participation`.
     has_started: watch::Sender<bool>,
     /// `None` until concurrent calls on the same selector have finished.
     participation: Option<Participation>,
     unreleased: Unreleased,
-}
-
-/// How a term's job ended.
-#[derive(Clone, Copy)]
-enum JobEnd<'a> {
-    ReturnedOk,
-    ReturnedErr,
-    /// The job did not return.
-    Stopped(&'a Error),
-}
-
-impl<'a> JobEnd<'a> {
-    fn of<T, E>(result: &'a Result<Result<T, E>, Error>) -> Self {
-        match result {
-            Ok(Ok(_)) => Self::ReturnedOk,
-            Ok(Err(_)) => Self::ReturnedErr,
-            Err(error) => Self::Stopped(error),
-        }
-    }
 }
 
 /// What remains to be done after a term's job has been dropped.
@@ -573,7 +582,8 @@ struct EndedTerm {
 impl Run {
     /// Runs `job` in each term, until the selector does not requeue.
     ///
-    /// This is compiled for each job, so the rules are in the functions that it calls.
+    /// This is compiled again for each job type, so keep the logic in the non-generic functions
+    /// that it calls.
     async fn terms<T, E, F>(
         &mut self,
         job: impl FnOnce(LeaderTerm) -> F + Clone,
@@ -588,6 +598,7 @@ impl Run {
                 let job = job.clone();
                 let term = runner.job_term();
                 let mut job = Box::pin(async { job(term).await });
+                // Declared after the job, so that the token is canceled before the job is dropped.
                 let _cancel_on_drop = runner.cancel_on_drop();
                 Supervised::new(&mut runner, job.as_mut()).await
             };
@@ -601,14 +612,17 @@ impl Run {
         }
     }
 
+    /// Waits until the selector is elected, and returns the runner for the term's job.
     fn start_term(&mut self) -> BoxFuture<'_, Result<JobRunner, Error>> {
         Box::pin(async move {
-            // A selector that was shut down fails without waiting.
+            // A selector that was shut down fails without waiting. Without this, a caller's loop
+            // around `run` might never yield to the runtime.
             coop::consume_budget().await;
             if self.participation.is_none() {
                 self.participation = Some(self.wait_for_concurrent_runs().await?);
             }
             let term = self.wait_for_term().await?;
+            // The caller's timeout applies only to the first election.
             self.timeout = WaitTimeout::default();
             Ok(JobRunner::new(
                 term,
@@ -620,13 +634,8 @@ impl Run {
 
     /// Leaves the `Leading` state after the job has been dropped.
     fn end_term(&mut self, runner: JobRunner, end: JobEnd<'_>) -> EndedTerm {
-        let job_failed = match end {
-            JobEnd::ReturnedOk => false,
-            JobEnd::ReturnedErr => true,
-            JobEnd::Stopped(error) => is_job_failure(error),
-        };
-        let has_returned = !matches!(end, JobEnd::Stopped(_));
-        let (term, panic) = runner.finish(job_failed, has_returned);
+        let job_failed = end.is_failure();
+        let (term, panic) = runner.finish(end);
         let LeaderSelector { candidate, control } = &self.selector;
         let guard = candidate.apply(CandidateState::Enqueuing);
         let requeue_requested = *control.requeue.borrow() == Some(term.watcher.fencing_token());
@@ -639,11 +648,14 @@ impl Run {
         }
     }
 
-    /// Releases leadership after the last term, and then resumes the job's panic.
+    /// Releases leadership after the last term, and then resumes the job's panic. A spawned run
+    /// returns the panic as an error instead.
     fn finish(&mut self, term: EndedTerm) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.release(term.guard).await;
-            if let Some(panic) = term.panic.filter(|_| !self.is_spawned) {
+            if let Some(panic) = term.panic
+                && !self.is_spawned
+            {
                 resume_unwind(panic);
             }
         })
@@ -655,9 +667,14 @@ impl Run {
         term: EndedTerm,
         result: Result<Result<(), JobFailure>, Error>,
     ) -> BoxFuture<'_, ()> {
-        let result =
-            result.and_then(|result| result.map_err(|failure| self.selector.job_failed(failure)));
-        if let Some(failure) = result.err().filter(is_job_failure) {
+        let failure = match result {
+            Ok(Err(failure)) => Some(self.selector.job_failed(failure)),
+            // The job panicked.
+            Err(error) if is_job_failure(&error) => Some(error),
+            // The job succeeded or was stopped.
+            Ok(Ok(())) | Err(_) => None,
+        };
+        if let Some(failure) = failure {
             let context = self.selector.candidate.wording.job_failed;
             self.selector.report(context, failure);
         }
@@ -674,22 +691,28 @@ impl Run {
     /// Releases leadership as `with_lock` releases a lock: the client's background worker takes
     /// over after a short wait. Reports the server's refusal.
     async fn release(&mut self, guard: Option<Guard>) {
-        let guard = guard.filter(|guard| !guard.state().is_final());
-        self.unreleased = guard.as_ref().map(|guard| guard.path().to_owned());
-        let Some(guard) = guard.filter(Guard::is_held) else {
+        let Some(guard) = guard.filter(|guard| !guard.state().is_final()) else {
+            self.unreleased = None;
             return;
         };
+        self.unreleased = Some(guard.path().to_owned());
+        if !guard.is_held() {
+            // Do not wait while suspended. Dropping the guard deletes the node in the background.
+            return;
+        }
         match timeout(RELEASE_WAIT, release(guard)).await {
             Ok(Ok(())) => self.unreleased = None,
             Ok(Err(error)) => {
                 let context = self.selector.candidate.wording.release_failed;
                 self.selector.report(context, error);
             }
-            Err(_) => {}
+            // The delete continues in the background.
+            Err(_elapsed) => {}
         }
     }
 
-    /// Attributes a dropped job to the shutdown, if there is one.
+    /// Returns the error for a job that did not return. During a shutdown, that is a closed error
+    /// unless the job panicked.
     fn stop_error(&self, error: Error) -> Error {
         if self.shutdown.is_cancelled() && !is_job_failure(&error) {
             self.closed_error().with_outcome(error.outcome())
@@ -702,6 +725,7 @@ impl Run {
         self.selector.candidate.error(ElectionError::Closed)
     }
 
+    /// Waits until no other run of this selector is active. Fails on timeout or shutdown.
     async fn wait_for_concurrent_runs(&self) -> Result<Participation, Error> {
         let LeaderSelector { candidate, control } = &self.selector;
         let started = async {
@@ -738,11 +762,14 @@ impl Run {
             let result = tokio::select! {
                 biased;
                 () = self.shutdown.cancelled() => Err(self.closed_error()),
-                term = elected => {
-                    Ok(term.map_err(|error| Error::from_attempt(queue.path(), error))?)
-                }
+                term = elected => match term {
+                    Ok(term) => Ok(term),
+                    // Dropping the acquisition deletes any node in the background.
+                    Err(error) => return Err(Error::from_attempt(queue.path(), error)),
+                },
             };
-            if !matches!(result, Ok(Some(_))) {
+            let is_elected = matches!(result, Ok(Some(_)));
+            if !is_elected {
                 self.clean_up(Box::pin(candidate.leave(acquisition)))
                     .await?;
             }
@@ -753,8 +780,8 @@ impl Run {
             .await
     }
 
-    /// Waits for `delete`. During a shutdown, leaves it to the client's background worker after the
-    /// cleanup timeout.
+    /// Waits for `delete`. During a shutdown, a run that was not spawned stops waiting after
+    /// [`SHUTDOWN_TIMEOUT`], and the client's background worker completes the delete.
     async fn clean_up(&self, delete: impl Future<Output = Result<(), Error>>) -> Result<(), Error> {
         let timed_out = async {
             self.shutdown.cancelled().await;
@@ -798,18 +825,17 @@ impl Participation {
 
     /// Returns `None` if the selector is already running.
     fn try_start(selector: &LeaderSelector, has_started: &watch::Sender<bool>) -> Option<Self> {
-        let run_lock = Arc::clone(&selector.control.run_lock).try_lock_owned();
-        Some(Self::start(
-            &selector.candidate,
-            run_lock.ok()?,
-            has_started,
-        ))
+        let run_lock = Arc::clone(&selector.control.run_lock)
+            .try_lock_owned()
+            .ok()?;
+        Some(Self::start(&selector.candidate, run_lock, has_started))
     }
 }
 
 impl Drop for Participation {
     fn drop(&mut self) {
         let guard = self.candidate.apply(CandidateState::Closed(None));
+        // If spawned work still holds the node, `into_last` cancels that work.
         drop(guard.and_then(Guard::into_last));
     }
 }

@@ -153,15 +153,19 @@ impl<W: Term> ReportedState<W> {
             (_, CandidateState::Leading(term)) => {
                 let watcher = watch(term);
                 let state = LeaderState::from_term(&watcher);
-                let is_active = !matches!(state, LeaderState::Lost { .. });
-                self.term = is_active.then_some(watcher);
+                // Keep watching the term, so that a later call can report its loss.
+                if !matches!(state, LeaderState::Lost { .. }) {
+                    self.term = Some(watcher);
+                }
                 state
             }
             (_, current) => current.state(),
         };
-        let changed = self.last != Some(state);
+        if self.last == Some(state) {
+            return None;
+        }
         self.last = Some(state);
-        changed.then_some(state)
+        Some(state)
     }
 
     /// Returns the watcher for the last reported leadership term, along with the state that was
