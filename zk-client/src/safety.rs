@@ -12,8 +12,8 @@ use crate::driver::guards::CloseGuard;
 use crate::driver::mailbox::Control;
 use crate::liveness::Liveness;
 
-/// A healthy connection keeps the safety deadline at least this fraction of the session timeout
-/// ahead.
+/// While the quorum heartbeat runs, a healthy connection keeps the safety deadline at least this
+/// fraction of the session timeout ahead.
 const RESERVE_DIVISOR: u32 = 3;
 
 /// A guard that keeps the quorum heartbeat running until it is dropped.

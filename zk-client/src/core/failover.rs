@@ -46,7 +46,7 @@ const MAX_BACKOFF_JITTER_DIVISOR: u64 = 2;
 /// A close moves to another server after this fraction of the close timeout in silence. The
 /// session's locks would otherwise remain until it expires.
 const CLOSE_SILENCE_DIVISOR: u64 = 2;
-/// The longest that a close waits for one server, in thirds of the close timeout. This applies
+/// The longest that a close waits for a silent server, in thirds of the close timeout. This applies
 /// behind an application's request, whose reply would be lost, and on a slow network.
 const MAX_CLOSE_WAIT_THIRDS: u64 = 2;
 /// A close gives the current server at least this fraction of the close timeout, even if that

@@ -249,7 +249,9 @@ impl<'a> Delete<'a> {
             .as_ref()
             .err()
             .is_none_or(|error| error.outcome() == Outcome::NotDone && !is_retryable(error));
-        if let (Some(cleanup), true) = (cleanup, is_resolved) {
+        if let Some(cleanup) = cleanup
+            && is_resolved
+        {
             cleanup.disarm();
         }
         match result.map_err(|error| error.with_earlier_attempts(maybe_applied)) {

@@ -711,7 +711,7 @@ impl Contender {
         if predecessor_session == self.session() {
             return false;
         }
-        // No other node was ahead of ours, and none can have been inserted since.
+        // No other node was ahead of our node, and none can have been inserted since.
         let was_only_node_ahead = self.position == 1 && self.queue.rules.is_append_only();
         // The list and the deletion must have arrived on the same connection.
         was_only_node_ahead && self.connection.has_stayed_connected(self.session())

@@ -21,6 +21,7 @@ const MIN_STREAK: Duration = Duration::from_secs(10);
 /// A task that runs for this long ends the streak.
 const HEALTHY_AFTER: Duration = Duration::from_secs(300);
 /// A task counts as recovered once it has run this many times as long as the last one that failed.
+/// That time is kept between [`MIN_STREAK`] and [`HEALTHY_AFTER`].
 const RECOVERY_FACTOR: u32 = 2;
 const MAX_MESSAGE_CHARS: usize = 200;
 

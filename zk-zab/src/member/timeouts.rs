@@ -14,7 +14,7 @@ const EPOCH_BACKOFF_DIVISOR: u32 = 2;
 const SUSPICION_FACTOR: u32 = 2;
 /// Apache ZooKeeper's leader pings this often.
 const PINGS_PER_TICK: u32 = 2;
-/// A peer misses this many heartbeats before it counts as silent.
+/// A peer misses at least this many heartbeats before it counts as silent.
 const PINGS_PER_SILENCE: u32 = 4;
 
 /// The quorum timeouts, as configured in `zoo.cfg`.
