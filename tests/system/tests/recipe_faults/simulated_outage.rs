@@ -509,10 +509,10 @@ fn table() -> Vec<Case> {
         "barriers/barrier": handle c, r = DistributedBarrier::new(c, PATH)? => r {
             set() => Write, remove() => Write, wait() => Waits, wait_timeout(SECOND) => Timed,
         }
-        "barriers/double_barrier": handle c, r = DistributedDoubleBarrier::new(c, PATH, 2)? => r {
+        "barriers/double_barrier/mod": handle c, r = DistributedDoubleBarrier::new(c, PATH, 2)? => r {
             enter() => Waits, enter_timeout(SECOND) => Timed, participants() => Read,
         }
-        "barriers/double_barrier": held c, r = DistributedDoubleBarrier::new(c, PATH, 1)?.enter().await? => r {
+        "barriers/double_barrier/mod": held c, r = DistributedDoubleBarrier::new(c, PATH, 1)?.enter().await? => r {
             leave() => Waits, leave_timeout(SECOND) => TimedWrite,
         }
 

@@ -1,0 +1,171 @@
+//! Leaving a double barrier, and deleting `ready` at the end of a round.
+
+use zk_client::__private::BoxFuture;
+use zk_client::{Outcome, ZPath, ZPathBuf};
+
+use super::{DoubleBarrierGuard, Listing, READY_NODE};
+use crate::barriers::{check_committed, wait_deleted};
+use crate::error::{Error, ErrorKind};
+use crate::session::{AttemptError, ConnectionState, WaitTimeout};
+use crate::znode::{is_unreadable, wait_until};
+
+/// The advice for a member that is out of a round that may still be open.
+const LEAVE_HINT: &str = "other members may still be in this round; do not enter this path \
+    again: continue with the next step if it has its own path, or else restart all members on a \
+    new path";
+
+impl DoubleBarrierGuard {
+    pub(super) fn leave_with<'a>(
+        &'a self,
+        deadline: &'a WaitTimeout,
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(async move {
+            let client = &self.barrier.client;
+            let path = self.barrier.path.as_str();
+            let leaving = async {
+                let left = self.leave_with_others(deadline).await;
+                let left = left.map_err(|error| Error::from_attempt(path, error))?;
+                Ok(left.then_some(()))
+            };
+            let left = deadline.wait(client, path, leaving).await;
+            left.map_err(|error| match error.kind() {
+                ErrorKind::TimedOut(_) => error.with_outcome(Outcome::Done).with_hint(LEAVE_HINT),
+                ErrorKind::Request(_) if self.node.is_gone() => {
+                    error.with_outcome(Outcome::Done).with_hint(LEAVE_HINT)
+                }
+                // Dropping the guard deletes the node in the background.
+                ErrorKind::Request(_) => error.with_outcome(Outcome::Unknown).with_hint(LEAVE_HINT),
+                ErrorKind::Lost(_) => error.with_hint(LEAVE_HINT),
+                _ => error,
+            })
+        })
+    }
+
+    /// Leaves the barrier using Curator's protocol, which avoids the herd effect.
+    ///
+    /// Members are ordered by node name. The first member watches the last member's node, and
+    /// leaves after all the others. Every other member deletes its node immediately and watches the
+    /// first member's node.
+    async fn leave_with_others(&self, deadline: &WaitTimeout) -> Result<bool, AttemptError> {
+        let own_name = self.node.name();
+        let listing = self.barrier.list().await?;
+        if !listing.contains(own_name) {
+            return Err(self.loss_error());
+        }
+        // Keep the names in one allocation. When all waiters are released at once, freeing one per
+        // member stalls the allocator.
+        let names = listing.members.join("/");
+        drop(listing);
+        let mut others: Vec<_> = names.split('/').filter(|name| *name != own_name).collect();
+        let mut has_left = false;
+        while let (Some(&first), Some(&last)) = (others.first(), others.last()) {
+            let awaited = if has_left || own_name > first {
+                if !has_left {
+                    self.node.delete(&self.connection).await?;
+                    has_left = true;
+                }
+                first
+            } else {
+                last
+            };
+            let node = ZPathBuf::new(self.barrier.child_path(awaited))
+                .expect("child names returned by the server are valid");
+            tokio::select! {
+                biased;
+                changed = self.wait_for_member(node.as_path()) => changed?,
+                () = deadline.expired() => {
+                    if !has_left {
+                        self.node.delete(&self.connection).await?;
+                    }
+                    return Ok(false);
+                }
+            }
+            // Do not wait for members that arrived later, because they may belong to the next
+            // round.
+            let current = self.barrier.list().await?;
+            others.retain(|name| current.contains(name));
+            if !has_left && !current.contains(own_name) {
+                return Err(self.loss_error());
+            }
+            if has_left && others.is_empty() && !current.has_ready {
+                return Ok(true);
+            }
+        }
+        self.finish_leave(has_left).await?;
+        Ok(true)
+    }
+
+    /// Waits until the member whose node is at `member` may have left.
+    async fn wait_for_member(&self, member: ZPath<'_>) -> Result<(), AttemptError> {
+        let client = &self.barrier.client;
+        match wait_deleted(client, member, || ()).await {
+            // An unreadable node cannot be watched, but its parent can.
+            Err(AttemptError::Request(error)) if is_unreadable(&error) => {
+                let is_gone = |names: &[String]| {
+                    names
+                        .iter()
+                        .all(|name| Some(name.as_str()) != member.name())
+                        .then_some(())
+                };
+                wait_until::children(client, self.barrier.path(), is_gone).await
+            }
+            deleted => deleted,
+        }
+    }
+
+    fn loss_error(&self) -> AttemptError {
+        self.node.mark_gone();
+        match self.connection.state() {
+            ConnectionState::Closed => AttemptError::Closed,
+            state if state.session() == Some(self.node.session()) => AttemptError::NodeGone,
+            _ => AttemptError::SessionEnded,
+        }
+    }
+
+    /// Deletes this member's node, unless the member has already left.
+    ///
+    /// The last member to leave also deletes the `ready` node. Otherwise, new members could enter
+    /// without waiting.
+    async fn finish_leave(&self, has_left: bool) -> Result<(), AttemptError> {
+        let client = &self.barrier.client;
+        let ready = self.barrier.child_path(READY_NODE);
+        loop {
+            // Read the version of `ready` before listing the members. A member that enters in
+            // between changes the version, so the delete fails.
+            let version = match client.get_data(&ready).send().await {
+                Ok(ready) => Some(ready.stat.version),
+                Err(error) if error.is_no_node() => None,
+                Err(error) => return Err(error.into()),
+            };
+            let Listing {
+                members, parent, ..
+            } = self.barrier.list().await?;
+            let is_last = members.iter().all(|name| name == self.node.name());
+            let Some(version) = version else {
+                break;
+            };
+            if !is_last {
+                break;
+            }
+            let mut multi = client.multi();
+            let _ = multi.delete(&ready).version(version);
+            if members.is_empty() {
+                multi.check(self.barrier.path()).version(parent.version);
+            } else {
+                multi.delete(self.node.path());
+            }
+            if check_committed(client, multi.commit().await).await? {
+                self.node.mark_gone();
+                return Ok(());
+            }
+        }
+        if has_left {
+            return Ok(());
+        }
+        match self.node.delete(&self.connection).await {
+            // The node was deleted together with `ready` by a multi whose reply was lost.
+            Err(AttemptError::NodeGone) => Ok(()),
+            left => left,
+        }
+    }
+}
