@@ -44,6 +44,7 @@ use crate::znode::{create_if_absent, validate_path};
 pub struct DistributedBarrier {
     client: Client,
     path: ZPathBuf,
+    /// The [`wait_absent`] futures that canceled calls have left for the next call to resume.
     absent: Resumable<Result<(), AttemptError>>,
 }
 
@@ -160,14 +161,17 @@ impl DistributedBarrier {
             // Apply the timeout only after the first reply, so that even a zero timeout checks the
             // barrier once.
             let is_set = Notify::new();
-            // Only a call that follows a canceled one pays for a watch on a missing node.
+            // A caller that keeps canceling would never get past the sync in `removed`, so `absent`
+            // carries its progress from one call to the next. It watches the node even if that is
+            // missing, which costs a request, so only a call that follows a canceled one polls it.
             let resumed = self.absent.resume();
             let is_resumed = resumed.is_some();
-            let start = || {
-                self.absent
-                    .start(wait_absent(client.clone(), self.path.clone()))
+            let mut absent = match resumed {
+                Some(absent) => absent,
+                None => self
+                    .absent
+                    .start(wait_absent(client.clone(), self.path.clone())),
             };
-            let mut absent = resumed.unwrap_or_else(start);
             let removed = async {
                 // Sync even if the node exists. A lagging server can show a barrier that has since
                 // been removed and set again, and would then report that old removal.
@@ -217,9 +221,12 @@ async fn wait_absent(client: Client, path: ZPathBuf) -> Result<(), AttemptError>
         let (stat, changed) = client.exists(&path).watch().send().await?;
         if stat.is_some() {
             changed.await;
-        } else if coop::unconstrained(changed).now_or_never().is_none()
-            && connection.has_stayed_connected(session)
-        {
+            continue;
+        }
+        // This future may have gone unpolled since the reply arrived. The reply is still current
+        // only if the watch has not fired, and no event can have been missed.
+        let has_changed = coop::unconstrained(changed).now_or_never().is_some();
+        if !has_changed && connection.has_stayed_connected(session) {
             return Ok(());
         }
     }

@@ -51,7 +51,7 @@ async fn wait_deleted(
     path: ZPath<'_>,
     on_wait: impl Fn(),
 ) -> Result<(), AttemptError> {
-    let mut czxid = None;
+    let mut first_czxid = None;
     loop {
         let (node, changed) = match client.get_data(path).watch().send().await {
             Ok(read) => read,
@@ -59,7 +59,8 @@ async fn wait_deleted(
             Err(error) => return Err(error.into()),
         };
         // A node that was replaced while the client was disconnected causes no deletion event.
-        if node.stat.czxid > *czxid.get_or_insert(node.stat.czxid) {
+        let original_czxid = *first_czxid.get_or_insert(node.stat.czxid);
+        if node.stat.czxid > original_czxid {
             return Ok(());
         }
         on_wait();
@@ -81,8 +82,11 @@ async fn check_committed<T>(
         return Ok(true);
     };
     let error = error.error().clone();
-    let is_not_empty = error.is_not_empty();
-    if error.is_no_node() || error.is_node_exists() || error.is_bad_version() || is_not_empty {
+    let is_conflict = error.is_no_node()
+        || error.is_node_exists()
+        || error.is_bad_version()
+        || error.is_not_empty();
+    if is_conflict {
         return Ok(false);
     }
     let attempt_error = AttemptError::from(error);

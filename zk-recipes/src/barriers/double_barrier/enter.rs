@@ -1,11 +1,31 @@
 //! Entering a double barrier: arriving, and opening or joining a round.
+//!
+//! A member enters in these steps:
+//!
+//! 1. It watches `ready`, and then creates its own node in the same session.
+//! 2. If `ready` exists or there are enough members, the *responsible* member joins or opens the
+//!    round. That is the last member to have arrived. Any other member becomes responsible at its
+//!    [takeover time](takeover_time), or when its timeout expires.
+//! 3. Until it is admitted, it waits for `ready` to be created. After the takeover time, it also
+//!    watches its own node.
+//! 4. If its timeout expires, it withdraws by deleting its node, unless it has been counted.
+//!
+//! # kazoo members
+//!
+//! kazoo deletes `ready` as soon as it starts to leave, so a multi that is in flight can open the
+//! round a second time. A kazoo member that sorts first would then wait forever: it takes `ready`
+//! for a member, and a write to the last member's node consumes its watch.
+//!
+//! If a kazoo member sorts first, the multi therefore only checks the last member's node, and a
+//! second `ready` is deleted again. The last member then has no record of its admission, as in a
+//! round that kazoo or Curator opens.
 
 use futures_util::FutureExt as _;
 use tokio::task::coop;
 use tokio::time::sleep_until;
 use zk_client::__private::BoxFuture;
-use zk_client::{EventKind, NodeData, OneshotWatch, Outcome, WatchedEvent};
-use zk_proto::Stat;
+use zk_client::{EventKind, MultiError, NodeData, OneshotWatch, Outcome, WatchedEvent};
+use zk_proto::{Stat, Zxid};
 
 use super::{
     DistributedDoubleBarrier, DoubleBarrierGuard, Listing, READY_NODE, find_entered_member,
@@ -16,7 +36,8 @@ use crate::session::{AttemptError, ConnectionMonitor, WaitTimeout};
 use crate::znode::owned_node::OwnedNode;
 use crate::znode::{MAX_BATCH_NODES, is_unreadable};
 
-/// How many member nodes may reject the write that opens a round before it skips all of them.
+/// How many nodes may refuse the multi that opens a round. If more do, the multi is sent without
+/// any member's node.
 const MAX_DENIED_MEMBERS: usize = 8;
 
 /// The advice for a member that may have been counted. If it entered again, it could wait for a
@@ -69,13 +90,18 @@ impl DistributedDoubleBarrier {
 
         *may_be_counted = true;
         let created = OwnedNode::create_unique(&in_session.client, self.path()).await;
-        let node = created.map_err(AttemptError::from).inspect_err(|error| {
-            *may_be_counted = !is_refused_create(error);
-        })?;
-        if !in_session
+        let node = match created {
+            Ok(node) => node,
+            Err(error) => {
+                let error = AttemptError::from(error);
+                *may_be_counted = !is_refused_create(&error);
+                return Err(error);
+            }
+        };
+        let is_admitted = in_session
             .wait_admitted(&node, ready, &connection, deadline)
-            .await?
-        {
+            .await?;
+        if !is_admitted {
             *may_be_counted = false;
             return Ok(None);
         }
@@ -93,10 +119,9 @@ impl DistributedDoubleBarrier {
     ) -> Result<(Self, ReadyWatch), AttemptError> {
         loop {
             let session = connection.wait_connected().await.session();
+            let session = session.ok_or(AttemptError::Closed)?;
             let in_session = Self {
-                client: self
-                    .client
-                    .with_session(session.ok_or(AttemptError::Closed)?),
+                client: self.client.with_session(session),
                 ..self.clone()
             };
             match in_session.watch_ready().await {
@@ -118,6 +143,7 @@ impl DistributedDoubleBarrier {
         deadline: &WaitTimeout,
     ) -> Result<bool, AttemptError> {
         let czxid = node.stat().czxid;
+        // If the reply to the create was lost, a round may already have counted the node.
         if node.stat().version != 0 {
             return Ok(true);
         }
@@ -132,13 +158,11 @@ impl DistributedDoubleBarrier {
             }
             ready = self.watch_ready().await?;
             may_have_missed = true;
-            // No server sends a zxid for a change that it reports after a reconnect. An earlier
-            // round may then have ended before the create was retried.
-            if was_created
-                && event.zxid.is_none()
-                && ready.stat.is_none()
-                && connection.has_stayed_connected(node.session())
-            {
+            // Without a zxid, a `ready` that has come and gone admits this member, unless the
+            // client has reconnected. No server sends a zxid for a change that it reports after a
+            // reconnect, and an earlier round may then have ended before the create was retried.
+            let has_come_and_gone = was_created && event.zxid.is_none() && ready.stat.is_none();
+            if has_come_and_gone && connection.has_stayed_connected(node.session()) {
                 return Ok(true);
             }
         }
@@ -146,12 +170,13 @@ impl DistributedDoubleBarrier {
         // Whether this member opens or joins the round itself, instead of relying on a later one.
         let mut is_responsible = false;
         let mut first_listing = None;
-        while ready.stat.is_none_or(|ready| ready.mzxid <= czxid) {
+        while !ready.was_written_after(czxid) {
             let parent = self.client.exists(self.path()).await?;
             let parent = parent.ok_or(AttemptError::NodeGone)?;
-            is_responsible |= parent.pzxid == czxid;
-            let can_proceed = ready.stat.is_some()
-                || parent.num_children.cast_unsigned() as usize >= self.members;
+            let is_last_arrival = parent.pzxid == czxid;
+            is_responsible |= is_last_arrival;
+            let has_enough_children = parent.num_children.cast_unsigned() as usize >= self.members;
+            let can_proceed = ready.stat.is_some() || has_enough_children;
             let is_deferring = can_proceed && !is_responsible;
             if can_proceed && is_responsible && !ready.has_fired() {
                 let progress = match ready.stat {
@@ -184,11 +209,14 @@ impl DistributedDoubleBarrier {
                 () = sleep_until(takeover), if is_deferring => is_responsible = true,
                 counted = counted => return counted.map(|()| true),
                 () = deadline.expired() => {
+                    // Try to open or join the round before giving up.
                     if is_deferring {
                         is_responsible = true;
                         continue;
                     }
-                    if !node.delete_if_unmodified(connection).await? {
+                    let has_withdrawn = node.delete_if_unmodified(connection).await?;
+                    if !has_withdrawn {
+                        // The multi that opened the round has written to the node.
                         break;
                     }
                     // Curator opens a round without writing to the member nodes, so the delete may
@@ -228,9 +256,8 @@ impl DistributedDoubleBarrier {
                 Err(error) if error.is_no_node() => return Err(AttemptError::NodeGone),
                 Err(error) => return Err(error.into()),
             };
-            if read.stat.version != 0
-                && (may_have_missed || !connection.has_stayed_connected(node.session()))
-            {
+            let is_counted = read.stat.version != 0;
+            if is_counted && (may_have_missed || !connection.has_stayed_connected(node.session())) {
                 return Ok(());
             }
             changed.await;
@@ -252,6 +279,7 @@ impl DistributedDoubleBarrier {
         if !listing.contains(node.name()) {
             return Err(AttemptError::NodeGone);
         }
+        // The round is still open if any member has entered it. Otherwise, `ready` is stale.
         let mut own_version = node.stat().version;
         let mut unread: Vec<&String> = Vec::new();
         for names in listing.members.chunks(MAX_BATCH_NODES) {
@@ -259,11 +287,12 @@ impl DistributedDoubleBarrier {
             if let Some(entered_member) = find_entered_member(&members, &ready.stat) {
                 return self.join_round(node, Some(entered_member), ready).await;
             }
-            own_version = members
-                .get(node.name())
-                .map_or(own_version, |own| own.stat.version);
+            if let Some(own) = members.get(node.name()) {
+                own_version = own.stat.version;
+            }
             unread.extend(names.iter().filter(|name| !members.contains_key(*name)));
         }
+        // These nodes were deleted or are unreadable. `exists` may still show when one was created.
         unread.retain(|name| name.as_str() != node.name());
         for name in unread {
             let may_have_entered = match self.client.exists(self.child_path(name)).await {
@@ -277,10 +306,23 @@ impl DistributedDoubleBarrier {
                 return self.join_round(node, None, ready).await;
             }
         }
+        self.delete_stale_ready(node, own_version, &ready.stat)
+            .await?;
+        Ok(Attempt::Retry)
+    }
+
+    /// Deletes `ready`, unless it has changed since `stale` was read or `node` is no longer at
+    /// `own_version`.
+    async fn delete_stale_ready(
+        &self,
+        node: &OwnedNode,
+        own_version: i32,
+        stale: &Stat,
+    ) -> Result<(), AttemptError> {
         // A new round may have opened since `ready` was read.
         let current = self.client.exists(self.child_path(READY_NODE)).await?;
-        if current.is_none_or(|current| current.mzxid != ready.stat.mzxid) {
-            return Ok(Attempt::Retry);
+        if current.is_none_or(|current| current.mzxid != stale.mzxid) {
+            return Ok(());
         }
         tracing::info!(
             path = %self.path,
@@ -292,9 +334,9 @@ impl DistributedDoubleBarrier {
         multi.check(node.path()).version(own_version);
         let _ = multi
             .delete(self.child_path(READY_NODE))
-            .version(ready.stat.version);
+            .version(stale.version);
         check_committed(&self.client, multi.commit().await).await?;
-        Ok(Attempt::Retry)
+        Ok(())
     }
 
     /// Joins the open round by writing to `ready`, provided that `entered_member` still exists.
@@ -348,16 +390,23 @@ impl DistributedDoubleBarrier {
         let mut fences: Vec<_> = listing
             .members
             .iter()
-            .map(|name| (self.child_path(name), members.get(name)))
+            .map(|name| Fence {
+                path: self.child_path(name),
+                rewrite: members.get(name),
+            })
             .collect();
         if ready.has_fired() {
             return Ok(Attempt::Retry);
         }
+        // The module's documentation explains why a kazoo member needs special treatment.
         let is_kazoo_first = is_kazoo_member(&listing.members[0]);
-        if is_kazoo_first && let Some((_, last_member)) = fences.last_mut() {
-            *last_member = None;
+        if is_kazoo_first && let Some(last_member) = fences.last_mut() {
+            last_member.rewrite = None;
         }
-        fences.push((self.path.to_string(), Some(&parent)));
+        fences.push(Fence {
+            path: self.path.to_string(),
+            rewrite: Some(&parent),
+        });
         let attempt = self.commit_open_round(&fences).await?;
         if is_kazoo_first {
             let before = first_listing.get_or_insert(listing);
@@ -366,13 +415,15 @@ impl DistributedDoubleBarrier {
         Ok(attempt)
     }
 
-    /// Deletes `ready` if a child other than the members of `before` has been deleted since then.
+    /// Deletes `ready` if it has been deleted and created again since `before` was listed.
     ///
+    /// The sign of that is that more children were deleted than members of `before` have left.
     /// Otherwise, `ready` was created only once, and a slow kazoo member may need it to enter.
     async fn delete_ready_if_reopened(&self, before: &Listing) -> Result<(), AttemptError> {
         let now = self.list().await?;
         let departed = before.members.iter().filter(|name| !now.contains(name));
-        if !now.has_ready || now.deletes_since(before) <= departed.count() {
+        let was_reopened = now.has_ready && now.deletes_since(before) > departed.count();
+        if !was_reopened {
             return Ok(());
         }
         let ready = self.child_path(READY_NODE);
@@ -383,21 +434,18 @@ impl DistributedDoubleBarrier {
         Ok(())
     }
 
-    /// Creates `ready` in a multi that also rewrites each node in `fences`, or checks that the node
-    /// exists if it comes without data. The last of these nodes is the parent.
+    /// Creates `ready` in a multi that also rewrites or checks each node in `fences`. The last of
+    /// these nodes is the parent.
     ///
     /// Curator writes to none of these nodes, so an ACL or schema may forbid it. The multi is then
     /// retried without that node. Such a member still counts, as it does in Curator.
-    async fn commit_open_round(
-        &self,
-        fences: &[(String, Option<&NodeData>)],
-    ) -> Result<Attempt, AttemptError> {
+    async fn commit_open_round(&self, fences: &[Fence<'_>]) -> Result<Attempt, AttemptError> {
         let mut allowed: Vec<_> = fences.iter().collect();
         loop {
             let mut multi = self.client.multi();
             multi.create(self.child_path(READY_NODE), self.client.default_data());
-            for (path, node) in &allowed {
-                match node {
+            for Fence { path, rewrite } in &allowed {
+                match rewrite {
                     Some(node) => {
                         multi.set_data(path, &node.data).version(node.stat.version);
                     }
@@ -407,23 +455,36 @@ impl DistributedDoubleBarrier {
                 }
             }
             let committed = multi.commit().await;
-            let denied = committed.as_ref().err().and_then(|failed| {
-                let is_conflict = failed.error().is_bad_version() || failed.error().is_no_node();
-                failed
-                    .failed_index()?
-                    .checked_sub(1)
-                    .filter(|_| !is_conflict)
-            });
+            let denied = committed.as_ref().err().and_then(denied_fence);
             let Some(denied) = denied else {
                 let committed = check_committed(&self.client, committed).await?;
                 return Ok(Attempt::entered_if(committed));
             };
             allowed.remove(denied);
             if fences.len() - allowed.len() > MAX_DENIED_MEMBERS {
-                allowed.retain(|(path, _)| path == self.path.as_str());
+                allowed.retain(|fence| fence.path == self.path.as_str());
             }
         }
     }
+}
+
+/// A node that must exist for a round to open.
+struct Fence<'n> {
+    path: String,
+    /// The node as it was read. The multi writes the same data back to increment the version. If
+    /// this is `None`, the multi only checks that the node exists.
+    rewrite: Option<&'n NodeData>,
+}
+
+/// Returns the index of the fence that refused the multi that opens a round. Returns `None` if the
+/// multi failed for another reason, such as a concurrent change.
+fn denied_fence(failed: &MultiError) -> Option<usize> {
+    let is_conflict = failed.error().is_bad_version() || failed.error().is_no_node();
+    if is_conflict {
+        return None;
+    }
+    // The first operation creates `ready`, and the fences follow it.
+    failed.failed_index()?.checked_sub(1)
 }
 
 /// The result of an attempt to open or join a round.
@@ -462,10 +523,18 @@ struct ReadyWatch {
     /// The node's `Stat`, which is current until the watch fires.
     stat: Option<Stat>,
     watch: OneshotWatch,
+    /// The event, if the watch has yielded it and it has not been handled yet.
     event: Option<WatchedEvent>,
 }
 
 impl ReadyWatch {
+    /// Returns `true` if `ready` exists and was last written after `zxid`. That admits the member
+    /// whose node was created at `zxid`.
+    fn was_written_after(&self, zxid: Zxid) -> bool {
+        self.stat.is_some_and(|ready| ready.mzxid > zxid)
+    }
+
+    /// Returns `true` if the watch has fired, and keeps its event for the methods below.
     fn has_fired(&mut self) -> bool {
         if self.event.is_none() {
             // An exhausted cooperative budget must not hide the event.

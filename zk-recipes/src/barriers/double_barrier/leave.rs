@@ -46,6 +46,8 @@ impl DoubleBarrierGuard {
     /// Members are ordered by node name. The first member watches the last member's node, and
     /// leaves after all the others. Every other member deletes its node immediately and watches the
     /// first member's node.
+    ///
+    /// Returns `false` if `deadline` expires first. This member's node is deleted in that case too.
     async fn leave_with_others(&self, deadline: &WaitTimeout) -> Result<bool, AttemptError> {
         let own_name = self.node.name();
         let listing = self.barrier.list().await?;
@@ -59,15 +61,12 @@ impl DoubleBarrierGuard {
         let mut others: Vec<_> = names.split('/').filter(|name| *name != own_name).collect();
         let mut has_left = false;
         while let (Some(&first), Some(&last)) = (others.first(), others.last()) {
-            let awaited = if has_left || own_name > first {
-                if !has_left {
-                    self.node.delete(&self.connection).await?;
-                    has_left = true;
-                }
-                first
-            } else {
-                last
-            };
+            let is_first = own_name <= first;
+            if !has_left && !is_first {
+                self.node.delete(&self.connection).await?;
+                has_left = true;
+            }
+            let awaited = if has_left { first } else { last };
             let node = ZPathBuf::new(self.barrier.child_path(awaited))
                 .expect("child names returned by the server are valid");
             tokio::select! {
@@ -102,10 +101,10 @@ impl DoubleBarrierGuard {
             // An unreadable node cannot be watched, but its parent can.
             Err(AttemptError::Request(error)) if is_unreadable(&error) => {
                 let is_gone = |names: &[String]| {
-                    names
+                    let is_listed = names
                         .iter()
-                        .all(|name| Some(name.as_str()) != member.name())
-                        .then_some(())
+                        .any(|name| Some(name.as_str()) == member.name());
+                    if is_listed { None } else { Some(()) }
                 };
                 wait_until::children(client, self.barrier.path(), is_gone).await
             }
@@ -113,6 +112,7 @@ impl DoubleBarrierGuard {
         }
     }
 
+    /// Records that this member's node is gone, and returns the reason.
     fn loss_error(&self) -> AttemptError {
         self.node.mark_gone();
         match self.connection.state() {
@@ -149,6 +149,7 @@ impl DoubleBarrierGuard {
             }
             let mut multi = client.multi();
             let _ = multi.delete(&ready).version(version);
+            // Fence the delete, so that a delayed multi cannot remove the `ready` of a later round.
             if members.is_empty() {
                 multi.check(self.barrier.path()).version(parent.version);
             } else {

@@ -24,11 +24,7 @@
 //!   round. To prevent this, the multi that deletes `ready` also checks the member's own node. If
 //!   the member has already left, the multi checks the version of `<path>` instead. That version is
 //!   incremented whenever a round opens.
-//! * kazoo deletes `ready` as soon as it starts to leave, so a multi that is in flight can open the
-//!   round a second time. A kazoo member that sorts first would then wait forever: it takes `ready`
-//!   for a member, and a write to the last member's node consumes its watch. If there is such a
-//!   member, the multi only checks the last member's node, and a second `ready` is deleted again.
-//!   The last member then has no record of its admission, as in a round that kazoo or Curator opens.
+//! * A round that has kazoo members needs extra care when it opens. See the [`enter`] module.
 
 mod enter;
 mod leave;
@@ -161,7 +157,11 @@ impl DistributedDoubleBarrier {
             .into_iter()
             .enumerate()
             .map(|(position, (name, member))| {
-                let waits_for = (!is_open).then(|| path(READY_NODE));
+                let waits_for = if is_open {
+                    None
+                } else {
+                    Some(path(READY_NODE))
+                };
                 Participant::new(
                     &self.client,
                     path(&name),
@@ -253,7 +253,8 @@ struct Listing {
 impl Listing {
     /// Returns how many children have been deleted since `before` was listed.
     fn deletes_since(&self, before: &Self) -> usize {
-        // A create leaves this difference unchanged, and a delete adds two.
+        // A create increments both `cversion` and `num_children`, which leaves their difference
+        // unchanged. A delete increments the first and decrements the second, which adds two.
         let difference = |parent: &Stat| parent.cversion.wrapping_sub(parent.num_children);
         let change = difference(&self.parent).wrapping_sub(difference(&before.parent));
         change.cast_unsigned() as usize / 2
