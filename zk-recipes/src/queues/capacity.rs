@@ -18,6 +18,7 @@ use crate::znode::persistent_watch::{ManagedWatch, WatchScope};
 
 #[derive(Debug, Default)]
 pub(super) struct Capacity {
+    /// Held by the put that is checking or waiting for room.
     turn: Mutex<()>,
     /// The number of items that were admitted and whose put has not completed.
     reserved: watch::Sender<usize>,
@@ -43,6 +44,7 @@ pub(super) fn no_room(path: &str, timeout: Duration) -> Error {
 /// The room that a put found in the queue. No other put is admitted while this value exists.
 pub(super) struct Admission<'c> {
     pub(super) room: usize,
+    /// `None` if the queue has no limit.
     turn: Option<(&'c Capacity, MutexGuard<'c, ()>)>,
 }
 
@@ -94,14 +96,16 @@ impl Capacity {
             let uncommitted = *reserved.borrow_and_update();
             let count = store.len().await;
             let count = count.map_err(|error| error.with_outcome(Outcome::NotDone))?;
-            let room = (limit.saturating_sub(count) as usize).saturating_sub(uncommitted);
+            let room_on_server = limit.saturating_sub(count) as usize;
+            let room = room_on_server.saturating_sub(uncommitted);
             self.is_full.store(items > room, Ordering::Relaxed);
             if items <= room {
                 let turn = Some((self, turn));
                 return Ok(Admission { room, turn });
             }
-            // Otherwise, there may turn out to be room once the uncommitted puts have completed.
-            if items > limit.saturating_sub(count) as usize {
+            // If the items fit on the server, there may turn out to be room once the uncommitted
+            // puts have completed. If they do not, only a consumer can make room.
+            if items > room_on_server {
                 if fail_if_full {
                     return full();
                 }

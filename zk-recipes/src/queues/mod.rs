@@ -18,10 +18,13 @@
 // | `backlog` | Makes all of a consumer's decisions | no |
 // | `redelivery` | Computes the backoff and enforces the delivery limit | no |
 // | `serializer` | Converts typed items to and from bytes | no |
+// | `prefetch_buffer` | Passes claimed items from a consumer's task to the application | no |
+// | `delivery` | Lets the application run work on an item and finish it | yes |
 // | `claim` | Claims, acknowledges and moves items | yes |
 // | `claim_nodes` | Keeps a stale claim from affecting a later claim on the same item | yes |
 // | `failures` | Records background failures for `flush` to report | no |
 // | `consumer` | Runs the consumer's event loop | yes |
+// | `put` | Runs puts, and batches those in the background | yes |
 // | `store` | Puts each item exactly once | yes |
 // | `capacity` | Makes puts wait while the queue is full | yes |
 //
@@ -35,16 +38,15 @@
 //
 // * The transaction that creates a claim checks the version of the item that was read.
 // * Every request that modifies an item is sent in the session that owns the claim.
-// * Every multi that acknowledges, moves or releases an item is fenced: it fails if
-//   this consumer's claim has been replaced by another consumer's.
+// * Every multi that acknowledges, moves or releases an item is fenced: it fails if this consumer's
+//   claim has been replaced by another consumer's.
 //
 // # Cost of a put
 //
 // An item's name cannot include a producer id, because Curator's consumers would not accept such a
-// name. Each put therefore writes a commit marker in the same
-// transaction. If the reply is lost, the producer checks the marker to find out whether the put
-// committed. A producer that may not create a marker does without it, and reports a lost reply as
-// an unknown outcome.
+// name. Each put therefore writes a commit marker in the same transaction. If the reply is lost,
+// the producer checks the marker to find out whether the put committed. A producer that may not
+// create a marker does without it, and reports a lost reply as an unknown outcome.
 
 mod backlog;
 mod builder;

@@ -78,7 +78,7 @@ impl Kind {
                 None => ("DistributedQueue", self != Self::Simple),
             }
         };
-        (!is_accepted).then_some(found)
+        if is_accepted { None } else { Some(found) }
     }
 
     /// Parses a child node's name into a sort key. Returns `None` if the node is not an item of
@@ -118,9 +118,10 @@ fn split_sequence(name: &str) -> Option<(&str, i64)> {
 
 fn parse_priority(rest: &str) -> Option<i32> {
     // The format is a sign digit, eight hex digits and the sequence number.
-    let digits = rest
-        .get(1..PRIORITY_DIGITS)
-        .filter(|_| rest.len() >= PRIORITY_DIGITS + SEQUENCE_DIGITS)?;
+    if rest.len() < PRIORITY_DIGITS + SEQUENCE_DIGITS {
+        return None;
+    }
+    let digits = rest.get(1..PRIORITY_DIGITS)?;
     u32::from_str_radix(digits, 16).ok().map(u32::cast_signed)
 }
 
@@ -154,20 +155,27 @@ impl ItemKey {
     }
 
     pub(super) fn id(&self, kind: Kind) -> Option<&str> {
+        if kind != Kind::Id {
+            return None;
+        }
         let rest = self.name.strip_prefix(kind.item_prefix())?;
-        between_pipes(rest).filter(|_| kind == Kind::Id)
+        between_pipes(rest)
     }
 
     pub(super) fn priority(&self, kind: Kind) -> Option<i32> {
-        let rank = i32::try_from(self.rank).ok();
-        rank.filter(|_| kind == Kind::Priority)
+        if kind != Kind::Priority {
+            return None;
+        }
+        i32::try_from(self.rank).ok()
     }
 
     /// Returns the due time of an item in a delay queue.
     pub(super) fn due(&self, kind: Kind) -> Option<SystemTime> {
+        if kind != Kind::Delay {
+            return None;
+        }
         let since_epoch = u64::try_from(self.rank).ok()?;
-        let due = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(since_epoch));
-        due.filter(|_| kind == Kind::Delay)
+        SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(since_epoch))
     }
 }
 

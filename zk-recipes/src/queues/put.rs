@@ -106,12 +106,13 @@ impl<'q> Put<'q> {
     fn push(&mut self, name: &Arc<str>, data: Result<Bytes, String>) -> bool {
         let name = Arc::clone(name);
         let path = self.queue.store.path.as_str();
-        match (&mut self.items, data) {
-            (Ok(items), Ok(data)) => items.push(NewItem { name, data }),
-            (items, Err(reason)) => {
-                *items = Err(Error::new(path, ErrorKind::Serialize(reason.into())))
+        match data {
+            Ok(data) => {
+                if let Ok(items) = &mut self.items {
+                    items.push(NewItem { name, data });
+                }
             }
-            (Err(_), Ok(_)) => {}
+            Err(reason) => self.items = Err(Error::new(path, ErrorKind::Serialize(reason.into()))),
         }
         self.items.is_ok()
     }
@@ -381,7 +382,8 @@ impl Shared {
         Operation::read(&self.store.user_client, self.store.path.as_str(), query)
     }
 
-    // The queue types are generic, and would compile these again for each item type.
+    // The following methods are here because the queue types are generic. As methods of those
+    // types, they would be compiled again for each item type.
 
     pub(super) fn peek(&self) -> Operation<'_, Option<QueuedItem>> {
         self.read(async { Ok(self.store.peek_many(1).await?.pop()) })
@@ -420,8 +422,45 @@ impl Shared {
             sent.map_err(|_| self.closed_error())?;
             done.await.map_err(|_| self.closed_error())?;
         }
+        // Each background ack holds a permit, so all of them are free once the acks have completed.
         drop(self.store.acks.acquire_many(MAX_BACKGROUND_ACKS).await);
         Ok(())
+    }
+}
+
+/// Background puts that are committed in one transaction.
+struct Batch {
+    puts: Vec<Vec<NewItem>>,
+    /// The buffer space that the puts occupy.
+    permits: Vec<OwnedSemaphorePermit>,
+    item_count: usize,
+    bytes: usize,
+}
+
+impl Batch {
+    /// Adds the puts that are waiting in `commands`, as long as they fit into one transaction and
+    /// the queue's `room`. Returns the command that ended the batch, if any.
+    fn fill(
+        &mut self,
+        commands: &mut mpsc::UnboundedReceiver<Command>,
+        room: usize,
+    ) -> Option<Command> {
+        let max_items = MAX_BATCH_ITEMS.min(room);
+        while let Ok(command) = commands.try_recv() {
+            match command {
+                Command::Put(items, permit)
+                    if self.item_count + items.len() <= max_items
+                        && self.bytes + permit.num_permits() <= MAX_DATA_BYTES =>
+                {
+                    self.item_count += items.len();
+                    self.bytes += permit.num_permits();
+                    self.puts.push(items);
+                    self.permits.push(permit);
+                }
+                other => return Some(other),
+            }
+        }
+        None
     }
 }
 
@@ -430,12 +469,16 @@ async fn run_background_puts(
     store: Arc<ItemStore>,
     mut commands: mpsc::UnboundedReceiver<Command>,
 ) {
-    let mut next = None;
-    while let Some(command) = if next.is_some() {
-        next.take()
-    } else {
-        commands.recv().await
-    } {
+    // The command that ended the previous batch.
+    let mut held_over = None;
+    loop {
+        let command = match held_over.take() {
+            Some(command) => command,
+            None => match commands.recv().await {
+                Some(command) => command,
+                None => return,
+            },
+        };
         let (first, permit) = match command {
             Command::Flush(reply) => {
                 // The caller of `flush` may have been canceled.
@@ -446,40 +489,30 @@ async fn run_background_puts(
         };
         // Wait only until the queue has room for the first put, then batch as many further puts as
         // fit. The queue might never have room for all buffered puts at once.
-        let admission = store.capacity.admit(&store, first.len(), false).await;
-        let mut count = first.len();
-        let mut bytes = store.request_size(&first);
-        let mut batch = vec![first];
-        let mut permits = vec![permit];
-        while let Ok(admission) = &admission
-            && let Ok(command) = commands.try_recv()
-        {
-            match command {
-                Command::Put(more, permit)
-                    if count + more.len() <= MAX_BATCH_ITEMS.min(admission.room)
-                        && bytes + permit.num_permits() <= MAX_DATA_BYTES =>
-                {
-                    count += more.len();
-                    bytes += permit.num_permits();
-                    batch.push(more);
-                    permits.push(permit);
-                }
-                other => {
-                    next = Some(other);
-                    break;
-                }
-            }
+        let fail_if_full = false;
+        let admission = store
+            .capacity
+            .admit(&store, first.len(), fail_if_full)
+            .await;
+        let mut batch = Batch {
+            item_count: first.len(),
+            bytes: store.request_size(&first),
+            puts: vec![first],
+            permits: vec![permit],
+        };
+        if let Ok(admission) = &admission {
+            held_over = batch.fill(&mut commands, admission.room);
         }
         let put = async {
-            let _reservation = admission?.reserve(count);
-            put_batch(&store, &batch).await
+            let _reservation = admission?.reserve(batch.item_count);
+            put_batch(&store, &batch.puts).await
         };
         if let Err(error) = put.await {
             let context = "failed to add queue items in the background; the items may be lost";
             store.client.report_background_error(context, error.clone());
             store.failures.record(error);
         }
-        drop(permits);
+        drop(batch.permits);
     }
 }
 
@@ -496,7 +529,10 @@ async fn put_batch(store: &ItemStore, puts: &[Vec<NewItem>]) -> Result<(), Error
     // Retry the puts individually, so that a rejected put does not fail the others.
     let mut result = Ok(());
     for put in puts {
-        result = result.and(put_at_least_once(store, put).await);
+        let retried = put_at_least_once(store, put).await;
+        if result.is_ok() {
+            result = retried;
+        }
     }
     result
 }
@@ -508,10 +544,13 @@ async fn put_at_least_once(store: &ItemStore, items: &[NewItem]) -> Result<(), E
     let written = WriteFlag::default();
     loop {
         let put = store.put_ignoring_capacity(items, &written).await;
-        let is_lost = |error: &Error| error.outcome() == Outcome::Unknown && error.is_transient();
-        if !put.as_ref().is_err_and(is_lost)
-            || connection.wait_connected().await.session().is_none()
-        {
+        let is_reply_lost =
+            |error: &Error| error.outcome() == Outcome::Unknown && error.is_transient();
+        if !put.as_ref().is_err_and(is_reply_lost) {
+            return put;
+        }
+        let is_closed = connection.wait_connected().await.session().is_none();
+        if is_closed {
             return put;
         }
     }

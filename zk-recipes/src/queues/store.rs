@@ -147,7 +147,8 @@ impl ItemStore {
         loop {
             let mut error = match self.commit_markers.commit(&build).await {
                 Err(error) if error.path().is_some_and(is_marker) => error,
-                // The transaction may be putting back the only copy of an item.
+                // The session has no room for a marker. Do not fail for that, because the
+                // transaction may be putting back the only copy of an item.
                 Err(error)
                     if matches!(error.kind(), zk_client::ErrorKind::TooManyEphemerals { .. }) =>
                 {
@@ -155,6 +156,7 @@ impl ItemStore {
                 }
                 result => return result,
             };
+            // The marker caused the failure. Create its parent if that is missing.
             if error.is_no_node() {
                 let mode = CreateMode::Container;
                 match create_missing(&self.client, parent, Bytes::new(), mode).await {
@@ -179,6 +181,7 @@ impl ItemStore {
         items.iter().map(size).sum()
     }
 
+    /// Fails if `items` are too large for a request, or more than the queue can ever hold.
     pub(super) fn check_limits(&self, items: &[NewItem]) -> Result<(), Error> {
         // Each item must also fit into the multis that later claim or requeue it. Such a multi
         // contains the item's path up to seven times.
@@ -250,6 +253,7 @@ impl ItemStore {
                 }
             });
             match put.await {
+                // The parent is missing, so nothing was written. Create it and try again.
                 Err(error) if error.is_no_node() => written.clear(),
                 result => return result.map_err(|error| Error::from_write(parent, error)),
             }
@@ -321,46 +325,57 @@ impl ItemStore {
         };
         self.sync().await.map_err(|error| failed(error, 0))?;
         let listing = self.list().await.map_err(|error| failed(error, 0))?;
-        for key in listing
-            .keys
-            .into_iter()
-            .filter(|key| key.name_prefix() == name)
-        {
+        for key in listing.keys {
+            if key.name_prefix() != name {
+                continue;
+            }
             written.set();
-            let item_path = self.item_path(&key);
-            let claim = self
-                .lock_path
-                .join(&key.name)
-                .expect("the name comes from a valid path");
-            // Creating the claim, or a missing ancestor of it, proves that no consumer holds it.
-            // The same multi deletes that node, so that this client's ACL cannot lock consumers
-            // out.
-            let mut proof = claim.as_path();
-            let was_removed = loop {
-                let commit = self.commit(|multi| {
-                    multi.create(proof, "").mode(CreateMode::Ephemeral);
-                    multi.delete(&item_path);
-                    multi.delete(proof);
-                });
-                match commit.await {
-                    Ok(()) => break true,
-                    Err(error) if error.is_no_node() => match proof.parent() {
-                        Some(parent) if error.path() != Some(item_path.as_str()) => proof = parent,
-                        _ => break false,
-                    },
-                    Err(error) if error.is_node_exists() && proof == claim.as_path() => {
-                        break false;
-                    }
-                    Err(error) if error.is_node_exists() => proof = claim.as_path(),
-                    Err(error) if removed == 0 => return Err(Error::from_write(&self.path, error)),
-                    Err(error) => return Err(failed(error, removed)),
-                }
-            };
-            if was_removed {
-                removed += 1;
+            match self.remove_unclaimed(&key).await {
+                Ok(true) => removed += 1,
+                Ok(false) => {}
+                Err(error) if removed == 0 => return Err(Error::from_write(&self.path, error)),
+                Err(error) => return Err(failed(error, removed)),
             }
         }
         Ok(removed)
+    }
+
+    /// Deletes an item. Returns `false` if a consumer has claimed it, or if it is already gone.
+    ///
+    /// A multi cannot check that a node is missing, but it can create the node. Creating the claim,
+    /// or a missing ancestor of it, proves that no consumer holds it. The same multi deletes that
+    /// node again, so that this client's ACL cannot lock consumers out.
+    async fn remove_unclaimed(&self, key: &ItemKey) -> Result<bool, zk_client::Error> {
+        let item_path = self.item_path(key);
+        let claim = self
+            .lock_path
+            .join(&key.name)
+            .expect("the name comes from a valid path");
+        let mut proof = claim.as_path();
+        loop {
+            let commit = self.commit(|multi| {
+                multi.create(proof, "").mode(CreateMode::Ephemeral);
+                multi.delete(&item_path);
+                multi.delete(proof);
+            });
+            match commit.await {
+                Ok(()) => return Ok(true),
+                Err(error) if error.is_no_node() => {
+                    let is_item_gone = error.path() == Some(item_path.as_str());
+                    match proof.parent() {
+                        // The parent is missing too, so it can serve as the proof.
+                        Some(parent) if !is_item_gone => proof = parent,
+                        _ => return Ok(false),
+                    }
+                }
+                Err(error) if error.is_node_exists() && proof == claim.as_path() => {
+                    return Ok(false);
+                }
+                // The missing ancestor has been created in the meantime, so start over.
+                Err(error) if error.is_node_exists() => proof = claim.as_path(),
+                Err(error) => return Err(error),
+            }
+        }
     }
 
     /// Returns up to `count` items from the head of the queue.
@@ -373,7 +388,9 @@ impl ItemStore {
             .list()
             .await
             .map_err(|error| self.request_error(error))?;
-        if let Some(error) = listing.wrong_kind.filter(|_| listing.keys.is_empty()) {
+        if listing.keys.is_empty()
+            && let Some(error) = listing.wrong_kind
+        {
             return Err(error);
         }
         for key in listing.keys {
