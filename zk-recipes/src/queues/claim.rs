@@ -4,6 +4,10 @@
 //! *finished* when it is acknowledged or moved. Finishing the last item deletes the node. Because
 //! each write replaces the whole node, an ack can be left for the next write or the release. See
 //! the [parent module](super) for the invariants.
+//!
+//! A [`Claimer`] creates one [`Claim`] for each item node. Unless the consumer is at-most-once, a
+//! claim has two parts: a [`Lease`], which writes to the nodes, and a [`Monitor`], which detects
+//! that the claim is lost.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +23,7 @@ use zk_client::{Client, CreateMode, ErrorCode, Multi, NodeData, Outcome, QuorumH
 use zk_proto::{SessionId, ZPathBuf, Zxid};
 
 use super::backlog::{Attempt, ItemNode};
-use super::claim_nodes::{ClaimNodes, StaleOwner};
+use super::claim_nodes::{CLAIM_NODE_OPS, ClaimNodes, StaleOwner};
 use super::envelope;
 use super::names::ItemKey;
 use super::redelivery::{Backoff, History, RedeliveryPolicy, wall_ms};
@@ -64,6 +68,7 @@ pub(super) type Claimed = (Arc<Claim>, Vec<Bytes>);
 
 /// Why an attempt to claim items has failed.
 pub(super) enum ClaimError {
+    /// Another client has claimed, changed or abandoned an item.
     Lost(Attempt),
     /// An ACL protects the previous consumer's token, which exists until its session ends.
     Blocked,
@@ -74,6 +79,21 @@ impl<E: Into<AttemptError>> From<E> for ClaimError {
     fn from(error: E) -> Self {
         Self::Failed(error.into())
     }
+}
+
+/// The result of the transaction that creates claims.
+struct Committed {
+    /// The transaction's zxid, or `None` if its reply was lost.
+    zxid: Option<Zxid>,
+    /// The item node's new data, if the transaction counted the previous consumer's crash.
+    counted: Option<Bytes>,
+}
+
+/// The node that replaces an item when the item is moved.
+pub(super) struct MoveTarget {
+    /// The path of the queue that receives the item.
+    pub(super) parent: ZPathBuf,
+    pub(super) data: Bytes,
 }
 
 impl Claimer {
@@ -92,94 +112,17 @@ impl Claimer {
         let client = store.client.with_session(session);
         let nodes = |item: &ItemNode| ClaimNodes::new(store.lock_path.as_path(), &item.key.name);
         let nodes: Vec<_> = items.iter().map(nodes).collect();
-        let mut stale: Option<StaleOwner> = None;
-        let mut counted: Option<Bytes> = None;
         connection.mark_seen();
-        let zxid = loop {
-            let write = |multi: &mut Multi<'_>| {
-                for (item, nodes) in items.iter().zip(&nodes) {
-                    let path = store.item_path(&item.key);
-                    let version = item.stat.version;
-                    nodes.add_create_ops(multi, &client.default_data(), stale.as_ref());
-                    match &counted {
-                        Some(data) => {
-                            multi.set_data(path, data).version(version);
-                        }
-                        None => {
-                            multi.check(path).version(version);
-                        }
-                    }
-                }
-            };
-            let proof = CommitProof::Version {
-                path: &nodes[0].token,
-                version: 0,
-                is_created: false,
-            };
-            let failed = match commit(&client, write, proof).await {
-                Ok(zxid) => break zxid,
-                // If the claims were created, the server deletes them along with the session.
-                Err(_) if connection.state().session() != Some(session) => {
-                    return Err(connection.state().into());
-                }
-                Err(failed) => failed,
-            };
-            let (Some(op), Some(code)) = (failed.failed_index(), failed.code()) else {
-                // The count can make the request too large.
-                if counted.take().is_some() && failed.error().outcome() == Outcome::NotDone {
-                    log_uncounted(failed.error());
-                    continue;
-                }
-                return Err(zk_client::Error::from(failed).into());
-            };
-            // Each item's operations start with its claim and end with its own node.
-            let ops_per_item = failed.codes().len() / items.len();
-            let item = &items[op / ops_per_item];
-            let op = op % ops_per_item;
-            let key = item.key.clone();
-            let is_item_op = op == ops_per_item - 1;
-            let is_conflict = [
-                ErrorCode::NODE_EXISTS,
-                ErrorCode::NO_NODE,
-                ErrorCode::NOT_EMPTY,
-            ];
-            let is_conflict = is_conflict.contains(&code);
-            match code {
-                ErrorCode::NODE_EXISTS if op == 0 => {
-                    return Err(ClaimError::Lost(Attempt::Held(key)));
-                }
-                ErrorCode::NO_NODE if op == 0 => create_path(&client, &store.lock_path).await?,
-                _ if is_item_op && counted.take().is_some() && code == ErrorCode::NO_AUTH => {
-                    log_uncounted(failed.error());
-                }
-                ErrorCode::NO_NODE | ErrorCode::BAD_VERSION | ErrorCode::NO_AUTH if is_item_op => {
-                    return Err(ClaimError::Lost(Attempt::Changed(key)));
-                }
-                _ if is_conflict && !may_recover => {
-                    return Err(ClaimError::Lost(Attempt::Abandoned(key)));
-                }
-                _ if is_conflict && stale.as_ref().is_none_or(|owner| owner.czxid.is_some()) => {
-                    stale = nodes[0].stale_owner(&client).await?;
-                    // Item names can be reused, so ignore an owner that is older than the item.
-                    let is_newer = |owner: &StaleOwner| {
-                        owner.czxid.is_none_or(|czxid| czxid > item.stat.czxid)
-                    };
-                    let stored = envelope::decode(item.data.clone()).ok();
-                    let stored = stored.filter(|_| stale.as_ref().is_some_and(is_newer));
-                    counted = stored.map(|stored| {
-                        envelope::encode(&stored.items, stored.history.after_crash())
-                    });
-                }
-                _ if stale.is_some() && op > 1 => return Err(ClaimError::Blocked),
-                _ => return Err(zk_client::Error::from(failed).into()),
-            }
-        };
+        let Committed { zxid, counted } = self
+            .commit_claims(&client, &connection, session, &items, &nodes, may_recover)
+            .await?;
         if let Some(data) = counted {
             let item = &mut items[0];
             item.data = data;
             item.history = item.history.after_crash();
             item.stat.version = item.stat.version.wrapping_add(1);
         }
+        // The fencing token is the transaction's zxid. If the reply was lost, read it from a node.
         let token = match zxid {
             Some(zxid) => zxid,
             None => match client.exists(&nodes[0].token).send().await? {
@@ -217,6 +160,104 @@ impl Claimer {
         Ok(claims)
     }
 
+    /// Creates the claims' `nodes` in one transaction. `client` must be bound to `session`.
+    ///
+    /// The first try assumes that the lock path exists and that no consumer has crashed. If it
+    /// fails, the operation that failed shows whether to give up, or what to change for the next.
+    async fn commit_claims(
+        &self,
+        client: &Client,
+        connection: &ConnectionMonitor,
+        session: SessionId,
+        items: &[ItemNode],
+        nodes: &[ClaimNodes],
+        may_recover: bool,
+    ) -> Result<Committed, ClaimError> {
+        let store = &self.store;
+        // The nodes that a crashed consumer has left behind, and the item's data with that crash
+        // counted. Both are set only with `may_recover`, so there is then only one item.
+        let mut stale: Option<StaleOwner> = None;
+        let mut counted: Option<Bytes> = None;
+        loop {
+            let write = |multi: &mut Multi<'_>| {
+                for (item, nodes) in items.iter().zip(nodes) {
+                    let path = store.item_path(&item.key);
+                    let version = item.stat.version;
+                    nodes.add_create_ops(multi, &client.default_data(), stale.as_ref());
+                    match &counted {
+                        Some(data) => {
+                            multi.set_data(path, data).version(version);
+                        }
+                        None => {
+                            multi.check(path).version(version);
+                        }
+                    }
+                }
+            };
+            let proof = CommitProof::Version {
+                path: &nodes[0].token,
+                version: 0,
+                is_created: false,
+            };
+            let failed = match commit(client, write, proof).await {
+                Ok(zxid) => return Ok(Committed { zxid, counted }),
+                // If the claims were created, the server deletes them along with the session.
+                Err(_) if connection.state().session() != Some(session) => {
+                    return Err(connection.state().into());
+                }
+                Err(failed) => failed,
+            };
+            let (Some(op), Some(code)) = (failed.failed_index(), failed.code()) else {
+                // Counting the crash can make the request too large, so try again without that.
+                if counted.is_some() && failed.error().outcome() == Outcome::NotDone {
+                    counted = None;
+                    log_uncounted(failed.error());
+                    continue;
+                }
+                return Err(zk_client::Error::from(failed).into());
+            };
+            // Each item's operations are on its claim node first, then on its owner and token
+            // nodes, and last on the item node.
+            let ops_per_item = failed.codes().len() / items.len();
+            let item = &items[op / ops_per_item];
+            let op = op % ops_per_item;
+            let key = item.key.clone();
+            let is_claim_create = op == 0;
+            let is_item_op = op == ops_per_item - 1;
+            let is_conflict = matches!(
+                code,
+                ErrorCode::NODE_EXISTS | ErrorCode::NO_NODE | ErrorCode::NOT_EMPTY
+            );
+            let is_owner_unreadable = stale.as_ref().is_some_and(|owner| owner.czxid.is_none());
+            match code {
+                ErrorCode::NODE_EXISTS if is_claim_create => {
+                    return Err(ClaimError::Lost(Attempt::Held(key)));
+                }
+                ErrorCode::NO_NODE if is_claim_create => {
+                    create_path(client, &store.lock_path).await?
+                }
+                // This client may not write to the item, so claim it without counting the crash.
+                ErrorCode::NO_AUTH if is_item_op && counted.is_some() => {
+                    counted = None;
+                    log_uncounted(failed.error());
+                }
+                ErrorCode::NO_NODE | ErrorCode::BAD_VERSION | ErrorCode::NO_AUTH if is_item_op => {
+                    return Err(ClaimError::Lost(Attempt::Changed(key)));
+                }
+                // Any other conflict is with the nodes of a previous consumer.
+                _ if is_conflict && !may_recover => {
+                    return Err(ClaimError::Lost(Attempt::Abandoned(key)));
+                }
+                _ if is_conflict && !is_owner_unreadable => {
+                    stale = nodes[0].stale_owner(client).await?;
+                    counted = stale.as_ref().and_then(|owner| count_crash(item, owner));
+                }
+                _ if stale.is_some() && op >= CLAIM_NODE_OPS => return Err(ClaimError::Blocked),
+                _ => return Err(zk_client::Error::from(failed).into()),
+            }
+        }
+    }
+
     /// Monitors a claim's node, and notifies the consumer if another client deletes it.
     fn monitor(&self, key: ItemKey, node: OwnedNode, connection: ConnectionMonitor) -> Monitor {
         let client = &self.store.client;
@@ -243,9 +284,26 @@ impl Claimer {
     }
 }
 
+/// Returns the data of `item` with the crash of `owner` counted as a failed delivery. Returns
+/// `None` if the owner held another item, or if the data cannot be decoded.
+fn count_crash(item: &ItemNode, owner: &StaleOwner) -> Option<Bytes> {
+    // Item names can be reused, so ignore an owner that is older than the item.
+    if owner.czxid.is_some_and(|czxid| czxid <= item.stat.czxid) {
+        return None;
+    }
+    let stored = envelope::decode(item.data.clone()).ok()?;
+    Some(envelope::encode(
+        &stored.items,
+        stored.history.after_crash(),
+    ))
+}
+
+/// Logs a failed write to an item node, unless the node has changed, the error is transient, or the
+/// session has ended.
 fn log_uncounted(error: &zk_client::Error) {
     let is_lost = error.is_no_node() || error.is_bad_version() || error.is_transient();
-    if !is_lost && matches!(error.clone().into(), AttemptError::Request(_)) {
+    let is_request_error = matches!(error.clone().into(), AttemptError::Request(_));
+    if !is_lost && is_request_error {
         tracing::warn!(%error, "failed to record a failed delivery or an ack in a queue item");
     }
 }
@@ -316,7 +374,8 @@ pub(super) struct Monitor {
     /// Ends the [`WATCH_DELAY`].
     start: Arc<Notify>,
     task: AbortHandle,
-    /// Spawned work can continue after its ack has ended the hold.
+    /// Keeps the quorum heartbeat running for as long as the claim exists, because spawned work
+    /// can continue after its ack has ended the hold.
     _heartbeat: QuorumHeartbeat,
 }
 
@@ -419,7 +478,10 @@ impl Claim {
 
     /// Moves the item at `index` to the dead-letter queue, as a node that contains `data`.
     pub(super) async fn dead_letter(&self, index: usize, data: Bytes) -> Result<(), Error> {
-        let target = (self.claimer.store.dead_letter_path.clone(), data);
+        let target = MoveTarget {
+            parent: self.claimer.store.dead_letter_path.clone(),
+            data,
+        };
         self.finish(index, Some(target), &WriteFlag::default())
             .await?;
         telemetry::count_dead_letter(self.claimer.store.path());
@@ -440,33 +502,40 @@ impl Claim {
         matches!(state, Some(LockState::Lost(_)))
     }
 
+    /// Returns `true` if any item of this node has a delivery that is not finished or dropped.
+    fn has_deliveries(&self) -> bool {
+        // The claim itself holds one reference.
+        Arc::strong_count(&self.deliveries) > 1
+    }
+
     /// Removes the item with the given index in this node from the queue.
     ///
-    /// If `move_to` is `Some((path, data))`, the same transaction creates a node containing `data`
-    /// under `path`.
+    /// With `move_to`, the same transaction creates that node. Removing the last item deletes the
+    /// item node and the claim. Otherwise, the node is rewritten with the remaining items.
     pub(super) async fn finish(
         &self,
         index: usize,
-        move_to: Option<(ZPathBuf, Bytes)>,
+        move_to: Option<MoveTarget>,
         written: &WriteFlag,
     ) -> Result<(), Error> {
         let store = &self.claimer.store;
         let Some((lease, monitor)) = &self.lease else {
+            // In at-most-once mode, the item node has already been deleted.
             return match move_to {
                 // The item was already admitted once, so skip the capacity check.
-                Some((path, data)) => {
+                Some(MoveTarget { parent, data }) => {
                     let node = (self.key.name_prefix().into(), data);
-                    store.create_nodes(&path, &[node], written).await
+                    store.create_nodes(&parent, &[node], written).await
                 }
                 None => Ok(()),
             };
         };
         let mut node = lease.contents.lock().await;
         let is_last = node.items.len() == 1;
-        // After a failure, every ack is written, so that further crashes affect only their item.
+        // While other items of the node are in progress, leave an ack for a later write. After a
+        // failure, every ack is written, so that further crashes affect only their item.
         let may_defer = !is_last && move_to.is_none() && self.history.failures == 0;
-        let has_more = Arc::strong_count(&self.deliveries) > 1;
-        if may_defer && has_more && !node.is_in_doubt && !self.is_lost() {
+        if may_defer && self.has_deliveries() && !node.is_in_doubt && !self.is_lost() {
             node.items.remove(&index);
             node.has_unwritten_acks = true;
             return Ok(());
@@ -474,18 +543,24 @@ impl Claim {
         let client = &lease.client;
         let item_path = &lease.item_path;
         let version = node.version;
-        let to_error = |error| lease.to_error(error);
-        let is_current = lease.is_current(&node).await;
-        if !is_current.map_err(|error| to_error(error).with_outcome(Outcome::NotDone))? {
+        let is_current = lease
+            .is_current(&node)
+            .await
+            .map_err(|error| lease.to_error(error).with_outcome(Outcome::NotDone))?;
+        if !is_current {
             return Err(Error::lost(item_path, LossReason::NodeDeleted).with_hint(REDELIVERY_HINT));
         }
-        // The failures that reached the limit are charged to the item that is being dead-lettered.
-        let history =
-            Some(self.history).filter(|history| !store.options.redelivery.is_exhausted(*history));
+        // The failures that reached the limit are charged to the item that is being dead-lettered,
+        // so the remaining items start over.
+        let history = if store.options.redelivery.is_exhausted(self.history) {
+            History::default()
+        } else {
+            self.history
+        };
         node.is_in_doubt = true;
         let write = |multi: &mut Multi<'_>| {
-            if let Some((path, data)) = &move_to {
-                let name = child_path(path.as_path(), self.key.name_prefix());
+            if let Some(MoveTarget { parent, data }) = &move_to {
+                let name = child_path(parent.as_path(), self.key.name_prefix());
                 multi
                     .create(name, data)
                     .mode(CreateMode::PersistentSequential);
@@ -495,8 +570,7 @@ impl Claim {
                 lease.nodes.add_delete_ops(multi);
             } else {
                 let rest = node.items.iter().filter(|(other, _)| **other != index);
-                let data =
-                    envelope::encode(rest.map(|(_, data)| data), history.unwrap_or_default());
+                let data = envelope::encode(rest.map(|(_, data)| data), history);
                 lease.nodes.add_touch_ops(multi);
                 multi.set_data(item_path, data).version(version);
             }
@@ -518,21 +592,19 @@ impl Claim {
         }
         written.set();
         let mut result = commit(client, write, proof).await;
-        if let (Err(failed), Some((path, _))) = (&result, &move_to)
+        // The first operation of a move fails if the target queue does not exist yet.
+        if let Err(failed) = &result
+            && let Some(target) = &move_to
             && failed.failed_index() == Some(0)
             && failed.code() == Some(ErrorCode::NO_NODE)
         {
-            let created = create_path(client, path).await;
-            let to_error = |error: zk_client::Error| match error.clone().into() {
-                AttemptError::Request(error) => Error::from_client(path, error),
-                // The claim ended with the session.
-                _ => to_error(error),
-            };
-            created.map_err(|error| to_error(error).with_outcome(Outcome::NotDone))?;
+            lease.create_queue(&target.parent).await?;
             result = commit(client, write, proof).await;
         }
         let zxid = result.map_err(|failed| {
-            to_error(failed.error().clone()).with_outcome(failed.error().outcome())
+            lease
+                .to_error(failed.error().clone())
+                .with_outcome(failed.error().outcome())
         })?;
         // If the reply was lost, another client may have deleted the item and left our claim.
         node.is_released = is_last && zxid.is_some();
@@ -570,7 +642,7 @@ impl Claim {
         {
             return Err(Error::lost(&lease.item_path, loss).with_hint(REDELIVERY_HINT));
         }
-        if was_last_unfinished && Arc::strong_count(&self.deliveries) == 1 {
+        if was_last_unfinished && !self.has_deliveries() {
             return Ok(self.end());
         }
         Ok(None)
@@ -584,7 +656,8 @@ impl Claim {
         if self.has_ended.swap(true, Ordering::Relaxed) {
             return None;
         }
-        // The consumer knows of a lost claim, and may hold a new one on the same item.
+        // The end of a lost claim must not be sent to the consumer. It already knows, and may hold
+        // a new claim on the same item.
         let is_lost = monitor.hold.mark_released() != LockState::Released
             || self.claimer.connection.state().session() != Some(lease.session);
         monitor.task.abort();
@@ -592,7 +665,8 @@ impl Claim {
         let lease = Arc::clone(lease);
         let key = self.key.clone();
         let has_failed = self.unfinished.load(Ordering::Relaxed) > 0;
-        // The release may have acks to write, so `flush` waits for it too.
+        // The consumer's `close` waits for the receiver in `pending`. The release may have acks to
+        // write, so it also takes a permit, if one is free, for which `flush` waits.
         let permit = Arc::clone(&claimer.store.acks).try_acquire_owned();
         let pending = (claimer.pending_releases.subscribe(), permit);
         let (result_tx, result_rx) = oneshot::channel();
@@ -610,14 +684,16 @@ impl Claim {
                 return;
             }
             // Keep retrying, but let the session close with the application's last handle.
-            let client = lease.client.downgrade();
+            let upgrade_client = lease.client.downgrade();
             let mut backoff = backoff::Backoff::new();
             let nodes = lease.nodes.clone();
             let token = lease.token;
             drop((claimer, lease, pending));
             loop {
                 tokio::time::sleep(backoff.next_delay()).await;
-                let Some(client) = client() else { return };
+                let Some(client) = upgrade_client() else {
+                    return;
+                };
                 let released = nodes.release(&client, token).await;
                 if !report_refusal(&client, &nodes, &released) {
                     return;
@@ -642,6 +718,19 @@ impl Lease {
         Ok(stat.is_some_and(|stat| (stat.czxid, stat.version) == (node.czxid, node.version)))
     }
 
+    /// Creates the path of the queue that an item is being moved to.
+    async fn create_queue(&self, path: &ZPathBuf) -> Result<(), Error> {
+        let Err(error) = create_path(&self.client, path).await else {
+            return Ok(());
+        };
+        let error = match error.clone().into() {
+            AttemptError::Request(error) => Error::from_client(path, error),
+            // The claim ended with the session.
+            _ => self.to_error(error),
+        };
+        Err(error.with_outcome(Outcome::NotDone))
+    }
+
     /// Converts the error of a request on this claim into a recipe error.
     fn to_error(&self, error: zk_client::Error) -> Error {
         let path = &self.item_path;
@@ -649,13 +738,13 @@ impl Lease {
             let path = error.path().unwrap_or(path.as_str());
             return Error::lost(path, LossReason::NodeDeleted).with_hint(REDELIVERY_HINT);
         }
-        match error.into() {
+        let lost = match error.into() {
             AttemptError::Closed => Error::lost(path, LossReason::ClientClosed),
             cause @ AttemptError::Request(_) => return Error::from_attempt(path, cause),
             cause => Error::from_attempt(path, cause),
-        }
-        .with_loss_detail(&self.client, self.session)
-        .with_hint(REDELIVERY_HINT)
+        };
+        lost.with_loss_detail(&self.client, self.session)
+            .with_hint(REDELIVERY_HINT)
     }
 
     /// Deletes the claim, leaving a later claim on the same item intact. With a `policy`, counts a
@@ -668,8 +757,10 @@ impl Lease {
         let mut history = History::default();
         let mut is_released = contents.is_released;
         if !is_released && (policy.is_some() || contents.has_unwritten_acks) {
-            let updated = self.update_item(&contents, policy, &mut history).await;
-            is_released = updated.inspect_err(log_uncounted).unwrap_or(false);
+            match self.update_item(&contents, policy, &mut history).await {
+                Ok(has_deleted_claim) => is_released = has_deleted_claim,
+                Err(error) => log_uncounted(&error),
+            }
         }
         if is_released {
             return (Ok(()), history);
@@ -687,10 +778,11 @@ impl Lease {
     ) -> Result<bool, zk_client::Error> {
         // A canceled ack or move may have changed the node, so read it again.
         let NodeData { data, stat, .. } = self.client.get_data(&self.item_path).send().await?;
-        let Some(mut stored) = envelope::decode(data)
-            .ok()
-            .filter(|_| stat.czxid == contents.czxid)
-        else {
+        let is_replaced = stat.czxid != contents.czxid;
+        if is_replaced {
+            return Ok(false);
+        }
+        let Ok(mut stored) = envelope::decode(data) else {
             return Ok(false);
         };
         if stat.version == contents.version {

@@ -29,6 +29,10 @@ use crate::znode::{ANY_VERSION, child_path};
 const CLAIM_VERSION: i32 = 1;
 const OWNER_PREFIX: &str = "owner-";
 
+/// The number of operations on the claim node with which [`ClaimNodes::add_create_ops`] starts.
+pub(super) const CLAIM_NODE_OPS: usize = 2;
+
+/// The paths of one claim's nodes.
 #[derive(Clone, Debug)]
 pub(super) struct ClaimNodes {
     pub(super) claim: ZPathBuf,
@@ -69,6 +73,7 @@ impl ClaimNodes {
         stale: Option<&StaleOwner>,
     ) {
         multi.create(&self.claim, data).mode(CreateMode::Ephemeral);
+        // This write brings the node to `CLAIM_VERSION`.
         multi.set_data(&self.claim, data);
         if let Some(stale) = stale {
             for token in &stale.tokens {
@@ -123,6 +128,7 @@ impl ClaimNodes {
         if existing.token {
             multi.delete(&self.token);
         } else if !existing.owner {
+            // Creating the node and deleting it again checks that it is still missing.
             multi.create(&self.owner, "");
         }
         // This delete fails with `NotEmpty` if another consumer has created a token.
@@ -151,6 +157,7 @@ impl ClaimNodes {
             let Err(error) = connection.retry_on_read_only(delete).await else {
                 return Ok(());
             };
+            // Some nodes may be gone already. Find out which remain, and delete only those.
             connection.sync(client, self.claim.as_path()).await?;
             let claim = client.exists(&self.claim).send().await?;
             let current = Existing {
@@ -163,7 +170,9 @@ impl ClaimNodes {
             if current.claim.is_none() && !current.token {
                 return Ok(());
             }
-            if current == existing && error.outcome() == Outcome::NotDone && !error.is_transient() {
+            let is_refused = error.outcome() == Outcome::NotDone && !error.is_transient();
+            // The same multi would only fail again.
+            if is_refused && current == existing {
                 return Err(error);
             }
             existing = current;

@@ -12,9 +12,9 @@ use futures_util::future::{FutureExt as _, maybe_done};
 use tokio::task::coop;
 use tracing::{Instrument as _, Span};
 use zk_client::__private::{BoxFuture, ClientExt as _};
-use zk_client::{Outcome, ZPath};
+use zk_client::{Outcome, ZPath, ZPathBuf};
 
-use super::claim::{Claim, REDELIVERY_HINT};
+use super::claim::{Claim, MoveTarget, REDELIVERY_HINT};
 use super::names::ItemKey;
 use super::redelivery::{History, wall_ms};
 use crate::error::{Error, ErrorKind};
@@ -85,10 +85,12 @@ pub struct Delivery<T = Bytes> {
 /// The part of a [`Delivery`] that does not depend on the item type, and is compiled only once.
 struct Receipt {
     claim: Arc<Claim>,
+    /// The item's original position among the items of its node.
     index: usize,
     data: Bytes,
     /// Set once the application has received the item.
     activity: Option<Box<Activity>>,
+    /// Counts this delivery in [`Claim::deliveries`].
     alive: Arc<()>,
 }
 
@@ -155,14 +157,14 @@ impl Delivery<AnyValue> {
         let claim = self.receipt.claim;
         let written = WriteFlag::default();
         let store = &claim.claimer.store;
-        let target = (
-            store.path.clone(),
-            store.encode(&self.receipt.data, claim.history),
-        );
-        if let Err(error) = claim
+        let target = MoveTarget {
+            parent: store.path.clone(),
+            data: store.encode(&self.receipt.data, claim.history),
+        };
+        let moved = claim
             .finish(self.receipt.index, Some(target), &written)
-            .await
-        {
+            .await;
+        if let Err(error) = moved {
             store
                 .client
                 .report_background_error(MOVE_FAILED_MESSAGE, error);
@@ -186,8 +188,7 @@ impl<T> Delivery<T> {
     /// * Curator's consumers do not count attempts, and reset the count when they requeue an item.
     /// * Items from one call to Curator's `putMulti` share a count until they are requeued.
     /// * Counting a drop or a crash requires permission to write the item's node.
-    /// * A `SimpleDistributedQueue` stores only the payload, so
-    ///   this always returns 1.
+    /// * A `SimpleDistributedQueue` stores only the payload, so this always returns 1.
     #[doc(alias("delivery_count", "redelivered"))]
     pub fn attempt(&self) -> u32 {
         self.receipt.claim.history.failures.saturating_add(1)
@@ -508,7 +509,8 @@ impl Receipt {
         let store = Arc::clone(&self.claim.claimer.store);
         let written = WriteFlag::default();
         let ack = apply(self.claim, self.index, self.data, Action::Ack, written);
-        // The first poll queues for the permit, so that a later `flush` waits for this ack.
+        // Poll for the permit once before returning. That joins the semaphore's queue, so a later
+        // `flush` waits for this ack even if its task has not started yet.
         let permit = coop::unconstrained(Arc::clone(&store.acks).acquire_owned());
         let mut permit = Box::pin(maybe_done(permit));
         permit.as_mut().now_or_never();
@@ -622,7 +624,9 @@ impl Supervisor for ClaimRunner {
     }
 
     fn on_stopping(&mut self) {
-        self.runner.iter_mut().for_each(Runner::on_stopping);
+        if let Some(runner) = &mut self.runner {
+            runner.on_stopping();
+        }
     }
 }
 
@@ -636,17 +640,28 @@ async fn apply(
 ) -> Result<(), Error> {
     let store = &claim.claimer.store;
     let policy = store.options.redelivery;
-    let history = (action == Action::Requeue)
-        .then(|| policy.after_failure(claim.history, wall_ms(&store.client)));
-    let is_exhausted = history.is_some_and(|history| policy.is_exhausted(history));
-    let target = match history {
-        _ if action == Action::Ack => None,
-        // Only an at-most-once item is moved when it is released.
-        _ if action == Action::Release => Some((&store.path, claim.history)),
-        Some(history) if !is_exhausted => Some((&store.path, history)),
-        _ => Some((&store.dead_letter_path, History::default())),
+    let move_to = |parent: &ZPathBuf, history| {
+        Some(MoveTarget {
+            parent: parent.clone(),
+            data: store.encode(&item, history),
+        })
     };
-    let target = target.map(|(path, history)| (path.clone(), store.encode(&item, history)));
+    let mut is_exhausted = false;
+    let target = match action {
+        Action::Ack => None,
+        // Only an at-most-once item is moved when it is released.
+        Action::Release => move_to(&store.path, claim.history),
+        Action::Requeue => {
+            let history = policy.after_failure(claim.history, wall_ms(&store.client));
+            is_exhausted = policy.is_exhausted(history);
+            if is_exhausted {
+                move_to(&store.dead_letter_path, History::default())
+            } else {
+                move_to(&store.path, history)
+            }
+        }
+        Action::DeadLetter => move_to(&store.dead_letter_path, History::default()),
+    };
     let finished = claim.finish(index, target, &written).await;
     finished.inspect_err(|error| claim.log_loss(error))?;
     claim.unfinished.fetch_sub(1, Ordering::Relaxed);
@@ -655,7 +670,7 @@ async fn apply(
     }
     if is_exhausted {
         claim.log_exhausted();
-    } else if history.is_some() && !store.kind.has_envelope() {
+    } else if action == Action::Requeue && !store.kind.has_envelope() {
         // The node cannot store a backoff, so slow down the caller instead.
         tokio::time::sleep(policy.initial_backoff).await;
     }
