@@ -2,6 +2,9 @@
 //!
 //! The task performs the steps that [`backlog`](super::backlog) chooses, one at a time, and passes
 //! claimed items to the consumer through a [`PrefetchBuffer`].
+//!
+//! A [`QueueConsumer`] is a typed wrapper around a [`RoundRobin`], which has one [`Consumer`] for
+//! each merged queue. Each `Consumer` shares its buffer with one [`ConsumerTask`].
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -38,6 +41,13 @@ use crate::znode::{child_path, is_unreadable};
 
 /// The maximum number of watch events to handle before yielding to other tasks.
 const MAX_BATCH_EVENTS: usize = 1024;
+
+/// Whether a consumer claims an item or deletes it before delivering it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum DeliveryMode {
+    AtLeastOnce,
+    AtMostOnce,
+}
 
 /// A queue, and the function that deserializes its items.
 #[derive(Clone)]
@@ -127,9 +137,9 @@ pub struct QueueConsumer<T = Bytes> {
 }
 
 impl<T: Send + 'static> QueueConsumer<T> {
-    pub(super) fn start(source: Source, at_most_once: bool) -> Self {
+    pub(super) fn start(source: Source, mode: DeliveryMode) -> Self {
         Self {
-            consumers: RoundRobin([Consumer::start(source, at_most_once)].into()),
+            consumers: RoundRobin([Consumer::start(source, mode)].into()),
             item: PhantomData,
         }
     }
@@ -263,8 +273,11 @@ impl RoundRobin {
             match self.0[0].buffer.poll(cx) {
                 Polled::Ready(received) => {
                     // An error can precede the valid items of its node, so it never ends the turn.
-                    let buffer = &self.0[0].buffer;
-                    if matches!(&received, Ok(delivery) if !buffer.has_sibling_of(delivery)) {
+                    let ends_turn = match &received {
+                        Ok(delivery) => !self.0[0].buffer.has_sibling_of(delivery),
+                        Err(_) => false,
+                    };
+                    if ends_turn {
                         self.0.rotate_left(1);
                     }
                     budget.made_progress();
@@ -302,13 +315,15 @@ impl RoundRobin {
 pub(super) struct Consumer {
     pub(super) buffer: Arc<PrefetchBuffer>,
     pub(super) store: Arc<ItemStore>,
+    /// See [`Claimer::pending_releases`].
     pending_releases: watch::Sender<()>,
     /// Tells the task when the consumer is dropped.
     _alive: oneshot::Sender<()>,
 }
 
 impl Consumer {
-    pub(super) fn start(source: Source, at_most_once: bool) -> Self {
+    pub(super) fn start(source: Source, mode: DeliveryMode) -> Self {
+        let at_most_once = mode == DeliveryMode::AtMostOnce;
         let store = source.store;
         let buffer = Arc::new(PrefetchBuffer::new());
         let (released_tx, released_rx) = mpsc::unbounded_channel();
@@ -331,7 +346,7 @@ impl Consumer {
             }),
             released_rx,
             at_most_once,
-            has_warned: false,
+            has_warned_of_stray: false,
             has_reported_wrong_kind: false,
         };
         tokio::spawn(task.run(TaskExitGuard(Arc::clone(&buffer)), dropped));
@@ -363,6 +378,23 @@ impl Drop for Consumer {
     }
 }
 
+/// One of a consumer's two watches.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Watched {
+    /// The lock path.
+    Claims,
+    /// The queue's path.
+    Items,
+}
+
+/// Why an item is dead-lettered instead of being delivered.
+enum Rejection {
+    /// The item could not be decoded or deserialized, for this reason.
+    Invalid(String),
+    /// The item has reached the delivery limit.
+    Exhausted,
+}
+
 /// The background task that watches the queue and claims items for one consumer.
 struct ConsumerTask {
     backlog: Backlog,
@@ -374,7 +406,7 @@ struct ConsumerTask {
     claimer: Arc<Claimer>,
     released_rx: mpsc::UnboundedReceiver<(ItemKey, Option<Backoff>)>,
     at_most_once: bool,
-    has_warned: bool,
+    has_warned_of_stray: bool,
     has_reported_wrong_kind: bool,
 }
 
@@ -387,21 +419,22 @@ impl ConsumerTask {
         let error = self.run_with_recovery().await;
         let store = Arc::clone(&self.store);
         let buffer = Arc::clone(&self.buffer);
-        if !(matches!(error, AttemptError::Closed) && buffer.state().is_closed) {
+        let was_asked_to_stop = matches!(error, AttemptError::Closed) && buffer.state().is_closed;
+        if !was_asked_to_stop {
             buffer.push_error(Error::from_attempt(&store.path, error));
         }
         if !self.at_most_once {
+            // Dropping the undelivered items releases their claims.
             drop(buffer.drain());
         }
         drop((self, exit_guard));
+        // Until the consumer is dropped, `next` or `close` can still return what is in the buffer.
         let _ = dropped.await;
-        for error in buffer
-            .take_errors()
-            .into_iter()
-            .filter(|error| !error.is_closed())
-        {
-            let context = "queue consumer was dropped with an unreported error";
-            store.client.report_background_error(context, error);
+        for error in buffer.take_errors() {
+            if !error.is_closed() {
+                let context = "queue consumer was dropped with an unreported error";
+                store.client.report_background_error(context, error);
+            }
         }
         for delivery in buffer.drain() {
             delivery.put_back().await;
@@ -432,13 +465,16 @@ impl ConsumerTask {
                 backoff.reset();
             }
             let pause = backoff::pause(&self.store.client, backoff.next_delay());
-            if !self.buffer.unless_closed(pause).await.unwrap_or(false) {
+            // Closing the consumer or the client ends the pause early.
+            let should_retry = self.buffer.unless_closed(pause).await.unwrap_or(false);
+            if !should_retry {
                 return AttemptError::Closed;
             }
         }
     }
 
-    /// Names the lock path if that is what refused the request.
+    /// Converts a request's error. The result names the lock path if the request was for that path
+    /// or one of its children, and the queue's path otherwise.
     fn request_error(&self, error: zk_client::Error) -> Error {
         let locks = self.store.lock_path.as_path();
         let path = error.path().unwrap_or_default();
@@ -470,7 +506,8 @@ impl ConsumerTask {
             match step {
                 Step::ListItems => self.list_items().await?,
                 Step::ListClaims => {
-                    self.on_claims(buffer.unless_closed(list_claims(&store)).await??.as_deref());
+                    let claims = buffer.unless_closed(list_claims(&store)).await??;
+                    self.on_claims(claims.as_deref());
                 }
                 Step::WatchClaims(true) => self.claim_watch = Some(watch(&store.lock_path).await??),
                 Step::WatchClaims(false) => self.claim_watch = None,
@@ -514,28 +551,33 @@ impl ConsumerTask {
         Ok(MAX_BATCH_EVENTS)
     }
 
-    /// Handles one event. An ack deletes the item before its claim, so handling the item's events
-    /// last keeps this consumer from trying to claim it again.
+    /// Handles one event: the end of one of this consumer's claims, or else a change to the claims,
+    /// or else a change to the items.
+    ///
+    /// An ack deletes the item before its claim, so handling the item's events last keeps this
+    /// consumer from trying to claim it again.
     fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
         if let Poll::Ready(Some((key, backoff))) = self.released_rx.poll_recv(cx) {
             self.backlog.on_released(key, backoff, self.now());
             return Poll::Ready(Ok(()));
         }
-        for is_claim in [true, false] {
-            let watch = if is_claim {
-                &mut self.claim_watch
-            } else {
-                &mut self.item_watch
+        for watched in [Watched::Claims, Watched::Items] {
+            let watch = match watched {
+                Watched::Claims => &mut self.claim_watch,
+                Watched::Items => &mut self.item_watch,
             };
-            if let Some(Poll::Ready(event)) = watch.as_mut().map(|watch| watch.poll_next(cx)) {
-                self.on_event(&event.ok_or(AttemptError::Closed)??, is_claim);
+            if let Some(watch) = watch
+                && let Poll::Ready(event) = watch.poll_next(cx)
+            {
+                let event = event.ok_or(AttemptError::Closed)??;
+                self.on_event(&event, watched);
                 return Poll::Ready(Ok(()));
             }
         }
         Poll::Pending
     }
 
-    fn on_event(&mut self, event: &WatchedEvent, is_claim: bool) {
+    fn on_event(&mut self, event: &WatchedEvent, watched: Watched) {
         let exists = match event.kind {
             EventKind::Created => true,
             EventKind::Deleted => false,
@@ -546,6 +588,7 @@ impl ConsumerTask {
             }
             _ => return,
         };
+        let is_claim = watched == Watched::Claims;
         let parent = if is_claim {
             &self.store.lock_path
         } else {
@@ -565,8 +608,9 @@ impl ConsumerTask {
 
     fn report_wrong_kind(&mut self, error: Option<Error>) {
         if let Some(error) = error
-            && !std::mem::replace(&mut self.has_reported_wrong_kind, true)
+            && !self.has_reported_wrong_kind
         {
+            self.has_reported_wrong_kind = true;
             self.buffer.push_error(error);
         }
     }
@@ -581,8 +625,14 @@ impl ConsumerTask {
     async fn list_items(&mut self) -> Result<(), AttemptError> {
         let store = Arc::clone(&self.store);
         let buffer = Arc::clone(&self.buffer);
-        let list_claims = (!self.at_most_once).then(|| list_claims(&store));
-        let list_claims = futures_util::future::OptionFuture::from(list_claims);
+        let at_most_once = self.at_most_once;
+        let list_claims = async {
+            if at_most_once {
+                Ok(None)
+            } else {
+                list_claims(&store).await
+            }
+        };
         // Sync, because a lagging server lists claims that are gone, which would make a sole
         // consumer skip items. List the claims first, so that an item that is missing afterward is
         // gone for good.
@@ -593,25 +643,26 @@ impl ConsumerTask {
             // A read-only server rejects the sync, but nothing can be claimed there either.
             tracing::debug!(%error, "failed to sync before listing a queue");
         }
-        let claims = claims.transpose()?.flatten();
+        let claims = claims?;
         let listing = listing?;
-        // The next claim normally deletes these, but Curator or an operator may remove the item.
+        // The next claim on an item normally deletes its abandoned owner node. There is no next
+        // claim if Curator or an operator has removed the item.
         for (owner, item) in abandoned_owners(claims.as_deref().unwrap_or_default()) {
-            let delete = store
-                .client
-                .delete(child_path(store.lock_path.as_path(), owner));
-            if store
-                .kind
-                .parse_key(item)
-                .is_some_and(|key| !listing.keys.contains(&key))
-                && let Err(error) = buffer.unless_closed(delete.send()).await?
-            {
+            let key = store.kind.parse_key(item);
+            let is_item_gone = key.is_some_and(|key| !listing.keys.contains(&key));
+            if !is_item_gone {
+                continue;
+            }
+            let owner_path = child_path(store.lock_path.as_path(), owner);
+            let delete = store.client.delete(owner_path).send();
+            if let Err(error) = buffer.unless_closed(delete).await? {
                 tracing::debug!(%error, "failed to clean up a queue's lock path");
             }
         }
         if let Some(child) = listing.stray
-            && !std::mem::replace(&mut self.has_warned, true)
+            && !self.has_warned_of_stray
         {
+            self.has_warned_of_stray = true;
             tracing::warn!(
                 path = %store.path,
                 child,
@@ -640,15 +691,13 @@ impl ConsumerTask {
                         .decode(data.clone())
                         .map(|envelope| envelope.history)
                         .unwrap_or_default();
-                    self.backlog.on_read(
-                        ItemNode {
-                            key,
-                            data,
-                            stat,
-                            history,
-                        },
-                        now,
-                    );
+                    let node = ItemNode {
+                        key,
+                        data,
+                        stat,
+                        history,
+                    };
+                    self.backlog.on_read(node, now);
                 }
                 Err(error) if error.is_no_node() => self.backlog.remove(&key),
                 // A request that keeps closing the connection must not block the other items.
@@ -667,7 +716,8 @@ impl ConsumerTask {
 
     /// Withholds an item that the server refuses, and yields `error` the first time.
     fn skip(&mut self, key: ItemKey, error: Error) {
-        if self.backlog.on_refused(key, backoff::MAX_DELAY, self.now()) {
+        let is_first_refusal = self.backlog.on_refused(key, backoff::MAX_DELAY, self.now());
+        if is_first_refusal {
             self.buffer.push_error(error);
         }
     }
@@ -707,11 +757,11 @@ impl ConsumerTask {
             }
             TakeResult::Gone => {}
             TakeResult::InDoubt => {
-                let items = self
-                    .store
-                    .decode(node.data.clone())
-                    .map(|envelope| envelope.items);
-                for data in items.unwrap_or_else(|_| vec![node.data]) {
+                let items = match self.store.decode(node.data.clone()) {
+                    Ok(envelope) => envelope.items,
+                    Err(_) => vec![node.data],
+                };
+                for data in items {
                     self.buffer.push_error(in_doubt_error(&path, data));
                 }
             }
@@ -729,34 +779,29 @@ impl ConsumerTask {
         let store = Arc::clone(&self.store);
         let mut deliveries = Vec::new();
         for (claim, items) in claims {
-            let is_exhausted = store.options.redelivery.is_exhausted(claim.history);
             for (index, data) in items.into_iter().enumerate() {
-                let reason = match claim.defect {
-                    Some(defect) => Some(defect.to_owned()),
-                    None if is_exhausted => None,
-                    None => match self.deserializer.deserialize(&data) {
-                        Ok(item) => {
-                            deliveries.push(Delivery::new(&claim, index, data, item));
-                            continue;
-                        }
-                        Err(reason) => Some(reason),
-                    },
+                let rejection = match self.accept(&claim, &data) {
+                    Ok(item) => {
+                        deliveries.push(Delivery::new(&claim, index, data, item));
+                        continue;
+                    }
+                    Err(rejection) => rejection,
                 };
-                let encoded = store.encode(&data, History::default());
-                let data = if claim.defect.is_some() {
+                // A node that cannot be decoded is moved as it is.
+                let node_data = if claim.defect.is_some() {
                     data
                 } else {
-                    encoded
+                    store.encode(&data, History::default())
                 };
-                match (claim.dead_letter(index, data).await, reason) {
-                    (Ok(()), None) => {
+                match (claim.dead_letter(index, node_data).await, rejection) {
+                    (Ok(()), Rejection::Exhausted) => {
                         claim.log_exhausted();
                         // The node's other items start over with the next claim.
                         if !self.at_most_once {
                             break;
                         }
                     }
-                    (Ok(()), Some(reason)) => {
+                    (Ok(()), Rejection::Invalid(reason)) => {
                         let node = claim.key.name.to_string();
                         let kind = ErrorKind::Queue(QueueError::InvalidItem { node, reason });
                         let error = Error::new(store.path.as_str(), kind);
@@ -771,6 +816,19 @@ impl ConsumerTask {
             }
         }
         self.buffer.push(deliveries);
+    }
+
+    /// Deserializes one of a claim's items, unless it must be dead-lettered.
+    fn accept(&self, claim: &Claim, data: &Bytes) -> Result<AnyValue, Rejection> {
+        if let Some(defect) = claim.defect {
+            return Err(Rejection::Invalid(defect.to_owned()));
+        }
+        if self.store.options.redelivery.is_exhausted(claim.history) {
+            return Err(Rejection::Exhausted);
+        }
+        self.deserializer
+            .deserialize(data)
+            .map_err(Rejection::Invalid)
     }
 }
 
@@ -811,11 +869,6 @@ async fn read_items(
                 .collect();
         }
     }
-    vec![
-        store
-            .client
-            .get_data(store.item_path(&keys[0]))
-            .send()
-            .await,
-    ]
+    let first = store.item_path(&keys[0]);
+    vec![store.client.get_data(first).send().await]
 }

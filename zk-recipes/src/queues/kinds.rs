@@ -10,7 +10,7 @@ use bytes::Bytes;
 use zk_client::{Client, IntoPath, ZPath};
 
 use super::builder::{FromShared, HasSource, Queue, QueueBuilder, RawQueue};
-use super::consumer::{QueueConsumer, Source};
+use super::consumer::{DeliveryMode, QueueConsumer, Source};
 use super::failures::FailureCursor;
 use super::names::{self, Kind};
 use super::put::{Put, Shared};
@@ -236,7 +236,7 @@ macro_rules! queue {
             /// disabled.
             #[doc(alias = "buildQueue")]
             pub fn consume(&self) -> QueueConsumer<T> {
-                QueueConsumer::start(self.source(), false)
+                QueueConsumer::start(self.source(), DeliveryMode::AtLeastOnce)
             }
 
             /// Starts a consumer with at-most-once delivery.
@@ -253,7 +253,7 @@ macro_rules! queue {
             /// Panics if called outside a tokio runtime, or if the runtime's time driver is
             /// disabled.
             pub fn consume_at_most_once(&self) -> QueueConsumer<T> {
-                QueueConsumer::start(self.source(), true)
+                QueueConsumer::start(self.source(), DeliveryMode::AtMostOnce)
             }
 
             /// Returns a handle to the queue that holds this queue's dead letters.
@@ -450,9 +450,10 @@ impl<T: Send + 'static> DistributedDelayQueue<T> {
     ) -> Put<'_> {
         let now = self.shared.store.client.wall_time();
         // If the delay overflows `SystemTime`, use a due time in the far future.
-        let due = now.checked_add(delay);
-        let latest = SystemTime::UNIX_EPOCH + FAR_FUTURE;
-        self.put_with_prefix(&names::delay_prefix(due.unwrap_or(latest)), items)
+        let due = now
+            .checked_add(delay)
+            .unwrap_or(SystemTime::UNIX_EPOCH + FAR_FUTURE);
+        self.put_with_prefix(&names::delay_prefix(due), items)
     }
 
     /// Adds an item that becomes available at `due`.

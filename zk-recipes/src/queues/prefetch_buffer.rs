@@ -35,11 +35,13 @@ pub(super) struct PrefetchBuffer {
 
 #[derive(Default)]
 pub(super) struct State {
+    /// The undelivered items, by [`Delivery::sort_key`].
     ready: BTreeMap<(ItemKey, usize), Delivery<AnyValue>>,
     pub(super) errors: VecDeque<Error>,
     /// Whether the background task knows of an item that it could claim.
     has_candidates: bool,
     waker: Option<Waker>,
+    /// See [`Demand::is_requested`].
     is_requested: bool,
     /// When a request was served, if the consumer has not been polled since.
     served_at: Option<Duration>,
@@ -95,7 +97,8 @@ impl PrefetchBuffer {
     /// Records whether the background task could claim an item if one were requested.
     pub(super) fn set_has_candidates(&self, has_candidates: bool) {
         let mut state = self.state();
-        if std::mem::replace(&mut state.has_candidates, has_candidates) != has_candidates {
+        if state.has_candidates != has_candidates {
+            state.has_candidates = has_candidates;
             state.wake();
         }
     }
@@ -224,6 +227,7 @@ impl PrefetchBuffer {
 }
 
 impl State {
+    /// Wakes the caller and ends its request. A caller that is still waiting polls again.
     fn wake(&mut self) {
         self.is_requested = false;
         if let Some(waker) = self.waker.take() {

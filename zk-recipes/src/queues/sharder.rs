@@ -22,7 +22,7 @@ use zk_client::__private::protected::random_id;
 use zk_client::{Client, IntoPath, OneshotWatch, ZPath, ZPathBuf};
 
 use super::builder::{Queue, QueueBuilder, RawQueue};
-use super::consumer::{Consumer, Received, RoundRobin, Source, typed, typed_all};
+use super::consumer::{Consumer, DeliveryMode, Received, RoundRobin, Source, typed, typed_all};
 use super::delivery::Delivery;
 use super::kinds::DistributedQueue;
 use super::store::create_path;
@@ -256,12 +256,15 @@ impl Sharder {
 
 /// Picks a shard that has fewer than `threshold` items, or any shard if all are full.
 fn choose<Q>(shards: &[Shard<Q>], threshold: u32, random: usize) -> Option<&Shard<Q>> {
+    if shards.is_empty() {
+        return None;
+    }
     let non_full: Vec<_> = shards
         .iter()
         .filter(|shard| shard.item_count < threshold)
         .collect();
     if non_full.is_empty() {
-        return shards.get(random % shards.len().max(1));
+        return Some(&shards[random % shards.len()]);
     }
     Some(non_full[random % non_full.len()])
 }
@@ -511,7 +514,9 @@ impl SharderTask {
                 item_count,
             });
         }
-        if let Some(error) = refusal.filter(|_| shards.is_empty()) {
+        if shards.is_empty()
+            && let Some(error) = refusal
+        {
             return Err(failed(error));
         }
         let is_full = shards
@@ -642,14 +647,16 @@ impl ShardConsumers {
             // A consumer that has stopped with an error gets another try.
             consumers.retain(|consumer| !consumer.buffer.is_exhausted());
             for source in sources {
-                if consumers
+                let has_consumer = consumers
                     .iter()
-                    .all(|consumer| consumer.store.path != source.store.path)
-                {
-                    consumers.push_back(Consumer::start(source, false));
+                    .any(|consumer| consumer.store.path == source.store.path);
+                if !has_consumer {
+                    consumers.push_back(Consumer::start(source, DeliveryMode::AtLeastOnce));
                 }
             }
-            if let Some(error) = error.filter(|_| consumers.is_empty()) {
+            if consumers.is_empty()
+                && let Some(error) = error
+            {
                 return Poll::Ready(Some(Err(error)));
             }
         }

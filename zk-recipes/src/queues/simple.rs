@@ -19,7 +19,7 @@ use zk_client::{Client, EventKind, IntoPath, Outcome, ZPath, Zxid};
 use super::backlog::{IDLE_PAUSE_ROUND_TRIPS, herd_pause};
 use super::builder::{FromShared, HasSource, Queue, QueueBuilder, RawQueue};
 use super::claim::{TakeResult, in_doubt_error, take_item};
-use super::consumer::{QueueConsumer, Source};
+use super::consumer::{DeliveryMode, QueueConsumer, Source};
 use super::failures::FailureCursor;
 use super::kinds::common_methods;
 use super::names::{ItemKey, Kind};
@@ -275,7 +275,7 @@ impl SimpleDistributedQueue {
     ///
     /// Panics if called outside a tokio runtime, or if the runtime's time driver is disabled.
     pub fn consume_at_most_once(&self) -> QueueConsumer {
-        QueueConsumer::start(self.source(), true)
+        QueueConsumer::start(self.source(), DeliveryMode::AtMostOnce)
     }
 
     /// Returns a handle to the queue that holds this queue's
@@ -352,11 +352,12 @@ impl SimpleDistributedQueue {
                 return Ok(true);
             }
             let latency = started.elapsed();
-            let Some(deadline) =
-                deadline.filter(|deadline| watch.is_some() || !deadline.is_expired())
-            else {
+            let Some(deadline) = deadline else {
                 return Ok(false);
             };
+            if watch.is_none() && deadline.is_expired() {
+                return Ok(false);
+            }
             // The first event of a new watch is a gap, which leads to another listing.
             let scope = || WatchScope::recursive(store.path.clone());
             let watch =
@@ -415,24 +416,27 @@ impl SimpleDistributedQueue {
             return Ok(true);
         }
         let store = Arc::clone(&self.shared.store);
-        self.cache_listing(self.listings.start(async move { store.list().await }).await)
+        let listing = self.listings.start(async move { store.list().await });
+        self.cache_listing(listing.await)
     }
 
     fn cache_listing(&self, listing: Result<Listing, zk_client::Error>) -> Result<bool, Error> {
         let mut listing = listing.map_err(|error| not_taken(&self.shared.store, error))?;
         let mut cache = self.cache.lock();
+        // An unreadable item that still exists stays skipped, so it is taken out of the listing.
         cache.unreadable.retain(|key| listing.keys.remove(key));
         if !listing.keys.is_empty() {
             cache.keys = listing.keys;
             cache.listed_at = listing.pzxid;
             return Ok(true);
         }
-        match listing.wrong_kind {
-            Some(error) if !std::mem::replace(&mut cache.has_reported_wrong_kind, true) => {
-                Err(error)
-            }
-            _ => Ok(false),
+        if let Some(error) = listing.wrong_kind
+            && !cache.has_reported_wrong_kind
+        {
+            cache.has_reported_wrong_kind = true;
+            return Err(error);
         }
+        Ok(false)
     }
 }
 
@@ -472,6 +476,7 @@ impl Removal {
     async fn run(&self, spread: usize) -> Result<(), Error> {
         let removed = self.remove_first(spread).await;
         self.result.send_replace(Mutex::new(Some(removed)));
+        // The receiver is dropped after a caller has taken the result, or with the last handle.
         self.result.closed().await;
         let Some(data) = self.result.borrow().lock().take().unwrap_or(Ok(None))? else {
             return Ok(());
@@ -493,7 +498,8 @@ impl Removal {
             let path = store.item_path(&key);
             let started = Instant::now();
             match store.client.get_data(&path).send().await {
-                // The caller may be long gone. If not, it starts another removal.
+                // Do not delete the item if no one can receive it, or after a disconnection, when
+                // the caller may be long gone. A caller that is still there starts another removal.
                 Ok(_)
                     if self.result.is_closed()
                         || !self.connection.has_stayed_connected(session) =>
