@@ -3,6 +3,16 @@
 //! This module performs no I/O. The driver calls [`Backlog::next`], performs the [`Step`], and
 //! reports the result before it reports any event that arrived in the meantime.
 //!
+//! Terms:
+//!
+//! * An *attempt* reads one or more items and tries to claim them. The first is its *target*.
+//! * An item is *withheld* while this consumer holds it, or waits to retry it.
+//! * An item is *available* if it is due, not withheld, and not known to be claimed.
+//! * A consumer *loses a race* if another consumer has claimed its target first.
+//! * The *spread* is the number of batches at the front of the queue among which a consumer chooses
+//!   at random. It grows with each lost race and shrinks with each win, so that competing consumers
+//!   try different items.
+//!
 //! Invariants:
 //!
 //! * A consumer that has never lost a race claims items in queue order.
@@ -34,6 +44,7 @@ const MAX_READ_AHEAD: usize = 4;
 const MAX_BATCH_BYTES: usize = 16 << 10;
 /// The number of unclaimed items at which listing the claims costs less than their events.
 const LONG_BACKLOG: usize = 64;
+/// The limit on the spread, and on the range of a pause in round trips.
 const MAX_SPREAD: usize = 1024;
 /// The factor by which a lost race grows the spread.
 const SPREAD_GROWTH: usize = 2;
@@ -148,6 +159,15 @@ enum Withheld {
     Until(Duration),
 }
 
+/// Whether the current watch can be relied on to report the end of another consumer's claim.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Visibility {
+    /// The watch reported the claim's creation.
+    Watched,
+    /// The claim was found in another way. An ACL may hide its events.
+    MayBeHidden,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     kind: Kind,
@@ -159,16 +179,18 @@ pub(super) struct Backlog {
     /// The items that are not withheld.
     items: BTreeSet<ItemKey>,
     withheld: BTreeMap<ItemKey, Withheld>,
+    /// The items that are withheld until some time, in the order of that time.
     timers: BTreeSet<(Duration, ItemKey)>,
     notes: BTreeMap<ItemKey, Notes>,
     /// The latest time to which a refused item was deferred.
     last_retry_at: Duration,
     /// The nodes from the last read. A claim checks their version, so they may be stale.
     nodes: BTreeMap<ItemKey, ItemNode>,
+    /// The number of nodes to read at once, unless the attempt needs more.
     read_ahead: usize,
 
-    /// Other consumers' claims, and whether the watch reported each of them.
-    claims: BTreeMap<ItemKey, bool>,
+    /// Other consumers' claims.
+    claims: BTreeMap<ItemKey, Visibility>,
     claims_listed_at: Duration,
     /// Whether the claims must be listed before the next attempt.
     are_claims_stale: bool,
@@ -184,8 +206,8 @@ pub(super) struct Backlog {
     /// Whether there was nothing to claim at the last check.
     is_idle: bool,
     paused_until: Duration,
-    /// When the last step started, and how long the last listing or attempt took.
     step_started_at: Duration,
+    /// How long the last listing or attempt took.
     latency: Duration,
     /// When the buffer was last filled or released.
     buffered_at: Duration,
@@ -208,11 +230,14 @@ impl Backlog {
 
     /// Returns `true` if a request for an item would lead to an attempt to claim one.
     pub(super) fn has_candidates(&self) -> bool {
-        // A delete cannot be undone, so it must not follow from a request for an unknown item.
+        // Before the listing, the queue may be empty. A request made now could outlive its call and
+        // take a later item, which an at-most-once consumer cannot undo.
         let is_unknown = self.needs_listing && self.is_at_most_once;
-        !is_unknown && !self.is_idle && self.paused_until <= self.step_started_at
+        let is_paused = self.paused_until > self.step_started_at;
+        !is_unknown && !self.is_idle && !is_paused
     }
 
+    /// Returns the most urgent step, or how long to wait if there is nothing to do.
     pub(super) fn next(&mut self, now: Now, demand: Demand) -> Step {
         self.step_started_at = now.monotonic;
         if self.needs_listing {
@@ -240,24 +265,18 @@ impl Backlog {
         if should_watch != self.is_watching_claims {
             self.is_watching_claims = should_watch;
             self.are_claims_stale = true;
-            self.claims
-                .values_mut()
-                .for_each(|is_seen| *is_seen = false);
+            for visibility in self.claims.values_mut() {
+                *visibility = Visibility::MayBeHidden;
+            }
             return Step::WatchClaims(should_watch);
         }
-        let relist_at = (should_watch && self.claims.values().any(|is_seen| !is_seen))
-            .then_some(self.claims_listed_at + HIDDEN_CLAIM_INTERVAL);
-        if should_watch && self.are_claims_stale || relist_at.is_some_and(|at| at <= now.monotonic)
-        {
+        let relist_at = self.relist_at();
+        let is_relist_due = relist_at.is_some_and(|at| at <= now.monotonic);
+        if (should_watch && self.are_claims_stale) || is_relist_due {
             return Step::ListClaims;
         }
 
-        // An at-most-once consumer keeps its items, because they would lose their position.
-        let release_at = (demand.buffered > 0 && !self.is_at_most_once).then_some(
-            demand.polled_at.max(self.buffered_at)
-                + IDLE_TIMEOUT
-                + PICKUP_DELAY_FACTOR * demand.pickup_delay,
-        );
+        let release_at = self.release_at(demand);
         if release_at.is_some_and(|at| at <= now.monotonic) {
             self.buffered_at = now.monotonic;
             return Step::ReleaseBuffered;
@@ -269,33 +288,72 @@ impl Backlog {
         }
 
         self.end_attempt();
-        let due_at = self.items.iter().find(|key| !self.claims.contains_key(key));
-        let due_at = due_at.filter(|_| self.is_idle).map(|key| {
-            let remaining = u64::try_from(key.rank.saturating_sub(now.wall_ms)).unwrap_or(0);
-            now.monotonic + Duration::from_millis(remaining).min(WALL_CLOCK_CHECK_INTERVAL)
-        });
-        let resume_at = Some(self.paused_until).filter(|at| *at > now.monotonic);
-        let timer = self.timers.first().map(|(until, _)| *until);
-        let wake_at = [relist_at, release_at, due_at, resume_at, timer];
-        Step::Wait(
-            wake_at
-                .into_iter()
-                .flatten()
-                .min()
-                .map(|at| at - now.monotonic),
-        )
+        let due_at = self.due_at(now);
+        let resume_at = if self.paused_until > now.monotonic {
+            Some(self.paused_until)
+        } else {
+            None
+        };
+        let restore_at = self.timers.first().map(|(until, _)| *until);
+        let deadlines = [relist_at, release_at, due_at, resume_at, restore_at];
+        let wake_at = deadlines.into_iter().flatten().min();
+        Step::Wait(wake_at.map(|at| at - now.monotonic))
+    }
+
+    /// Returns when to list the claims again, if the watch may miss the end of one.
+    fn relist_at(&self) -> Option<Duration> {
+        let may_be_hidden = |visibility: &Visibility| *visibility == Visibility::MayBeHidden;
+        if self.is_watching_claims && self.claims.values().any(may_be_hidden) {
+            Some(self.claims_listed_at + HIDDEN_CLAIM_INTERVAL)
+        } else {
+            None
+        }
+    }
+
+    /// Returns when to release the buffered items if the application does not take them.
+    fn release_at(&self, demand: Demand) -> Option<Duration> {
+        // An at-most-once consumer keeps its items, because they would lose their position.
+        if demand.buffered == 0 || self.is_at_most_once {
+            return None;
+        }
+        let unused_since = demand.polled_at.max(self.buffered_at);
+        Some(unused_since + IDLE_TIMEOUT + PICKUP_DELAY_FACTOR * demand.pickup_delay)
+    }
+
+    /// Returns when an idle consumer must check whether the first delayed item has become due.
+    fn due_at(&self, now: Now) -> Option<Duration> {
+        if !self.is_idle {
+            return None;
+        }
+        // No item is available, so an unclaimed item is one that is not due yet.
+        let first = self
+            .items
+            .iter()
+            .find(|key| !self.claims.contains_key(key))?;
+        let remaining_ms = u64::try_from(first.rank.saturating_sub(now.wall_ms)).unwrap_or(0);
+        Some(now.monotonic + Duration::from_millis(remaining_ms).min(WALL_CLOCK_CHECK_INTERVAL))
+    }
+
+    /// Returns how many items to claim in order to refill the prefetch buffer.
+    ///
+    /// The buffer is refilled once it is half empty, and only for a caller that is expected back
+    /// within [`IDLE_TIMEOUT`] of its last poll.
+    fn prefetch_count(&self, now: Now, demand: Demand) -> usize {
+        let is_active = now.monotonic + demand.pickup_delay < demand.polled_at + IDLE_TIMEOUT;
+        if is_active && demand.buffered <= self.prefetch / 2 {
+            (self.prefetch - demand.buffered).min(MAX_BATCH_ITEMS)
+        } else {
+            0
+        }
     }
 
     /// Returns the next step toward claiming the items that `demand` calls for, if any.
     fn plan_attempt(&mut self, now: Now, demand: Demand, is_contended: bool) -> Option<Step> {
         let is_requested = demand.is_requested && demand.buffered == 0;
-        let is_active = now.monotonic + demand.pickup_delay < demand.polled_at + IDLE_TIMEOUT;
-        let count = if is_active && demand.buffered <= self.prefetch / 2 {
-            (self.prefetch - demand.buffered).min(MAX_BATCH_ITEMS)
-        } else {
-            0
-        };
-        let count = if is_requested { count.max(1) } else { count };
+        let mut count = self.prefetch_count(now, demand);
+        if is_requested {
+            count = count.max(1);
+        }
         if count == 0 {
             return None;
         }
@@ -303,60 +361,85 @@ impl Backlog {
             return Some(Step::ListClaims);
         }
         let target = self.choose_target(now, count);
-        let batch = |count: usize| {
-            let mut bytes = 0;
-            let keys = self.available(now).skip_while(|key| **key < target);
-            let keys = keys.take(count).take_while(|key| {
-                let has_room = bytes < MAX_BATCH_BYTES;
-                bytes += key.name.len();
-                has_room
-            });
-            keys.cloned().collect::<Vec<_>>()
-        };
         if !self.nodes.contains_key(&target) {
-            let keys = batch(count.max(self.read_ahead));
+            let keys = self.batch_from(&target, count.max(self.read_ahead), now);
             self.nodes.clear();
             return Some(Step::Read(keys));
         }
-        let has_failed = |node: &ItemNode| {
-            let notes = self.notes.get(&node.key);
-            node.history.failures > 0 || notes.is_some_and(|notes| notes.is_abandoned)
-        };
-        let mut nodes: Vec<_> = batch(count)
-            .into_iter()
-            .map_while(|key| self.nodes.get(&key).filter(|node| !has_failed(node)))
-            .cloned()
-            .collect();
-        if nodes.is_empty() && is_requested {
+        // Stop at the first item that has not been read or has failed.
+        let mut nodes = Vec::new();
+        for key in self.batch_from(&target, count, now) {
+            match self.nodes.get(&key) {
+                Some(node) if !self.has_failed(node) => nodes.push(node.clone()),
+                _ => break,
+            }
+        }
+        // An item that has failed is claimed on its own, and only on request.
+        if nodes.is_empty() {
+            if !is_requested {
+                return None;
+            }
             nodes.push(self.nodes[&target].clone());
         }
         let may_recover = is_requested && nodes.len() == 1;
-        (!nodes.is_empty()).then_some(Step::Claim { nodes, may_recover })
+        Some(Step::Claim { nodes, may_recover })
+    }
+
+    /// Returns up to `count` available items, starting at `target`. Stops early once their names
+    /// reach [`MAX_BATCH_BYTES`].
+    fn batch_from(&self, target: &ItemKey, count: usize, now: Now) -> Vec<ItemKey> {
+        let mut keys = Vec::new();
+        let mut bytes = 0;
+        for key in self
+            .available(now)
+            .skip_while(|key| *key < target)
+            .take(count)
+        {
+            if bytes >= MAX_BATCH_BYTES {
+                break;
+            }
+            bytes += key.name.len();
+            keys.push(key.clone());
+        }
+        keys
+    }
+
+    /// Returns `true` if a delivery of the item has failed, or its last consumer has crashed.
+    fn has_failed(&self, node: &ItemNode) -> bool {
+        let notes = self.notes.get(&node.key);
+        node.history.failures > 0 || notes.is_some_and(|notes| notes.is_abandoned)
     }
 
     /// Chooses the first of `count` items to claim. There must be an available item.
     fn choose_target(&mut self, now: Now, count: usize) -> ItemKey {
         // Keep the choice across the read, or a stream of urgent items could prevent every claim.
         let is_free = |key: &ItemKey| self.items.contains(key) && !self.claims.contains_key(key);
-        if let Some(key) = self
-            .target
-            .clone()
-            .filter(|key| is_free(key) && self.is_due(key, now))
+        if let Some(key) = &self.target
+            && is_free(key)
+            && self.is_due(key, now)
         {
-            return key;
+            return key.clone();
         }
         let random = self.rng.usize(..);
         let first = self.available(now).next().expect("an item is available");
         // In a delay queue, all due items have the same priority.
         let is_peer = |key: &&ItemKey| self.kind == Kind::Delay || key.rank == first.rank;
         let peers = self.available(now).take_while(is_peer);
+        // Look no further than the first item of the last batch in the spread.
         let mut peers: Vec<_> = peers.take((self.spread - 1) * count + 1).collect();
-        let skipped = peers.partition_point(|key| Some(*key) < self.last_claimed.as_ref());
+        // If items before the last claimed one remain, go back for one of those.
+        let skipped = match &self.last_claimed {
+            Some(last_claimed) => peers.partition_point(|key| *key < last_claimed),
+            None => 0,
+        };
         if skipped > 0 {
             peers.truncate(skipped);
         }
-        let target = peers[random % peers.len().div_ceil(count) * count];
-        self.target.insert(target.clone()).clone()
+        let batches = peers.len().div_ceil(count);
+        let chosen_batch = random % batches;
+        let target = peers[chosen_batch * count].clone();
+        self.target = Some(target.clone());
+        target
     }
 
     /// Returns the items that are due and, as far as this consumer knows, unclaimed.
@@ -392,10 +475,8 @@ impl Backlog {
         self.latency = now.monotonic - self.step_started_at;
         match attempt {
             Attempt::Won(keys) => {
-                self.spread -= self
-                    .spread
-                    .div_ceil(SPREAD_DECAY_DIVISOR)
-                    .min(self.spread - 1);
+                let decay = self.spread.div_ceil(SPREAD_DECAY_DIVISOR);
+                self.spread = (self.spread - decay).max(1);
                 self.has_won = true;
                 self.buffered_at = now.monotonic;
                 self.last_claimed = keys.first().cloned();
@@ -410,7 +491,7 @@ impl Backlog {
             Attempt::Held(key) => {
                 self.has_won = false;
                 self.spread = MAX_SPREAD.min(self.spread * SPREAD_GROWTH);
-                self.claims.insert(key, false);
+                self.claims.insert(key, Visibility::MayBeHidden);
             }
             Attempt::Changed(key) => {
                 self.nodes.remove(&key);
@@ -424,18 +505,24 @@ impl Backlog {
         }
     }
 
+    /// Caches a node for the next claim, or withholds its item if it has a backoff.
     pub(super) fn on_read(&mut self, node: ItemNode, now: Now) {
         let elapsed = self
             .notes
             .get(&node.key)
             .and_then(|notes| notes.elapsed_backoff);
         let backoff = node.history.remaining_backoff(now.wall_ms);
+        // Never wait for the same backoff twice, even if the writer's clock is ahead.
         let backoff = backoff.filter(|backoff| Some(backoff.failures) != elapsed);
-        let limit = backoff.map_or(MAX_READ_AHEAD, |_| MAX_BATCH_ITEMS);
+        let limit = if backoff.is_some() {
+            MAX_BATCH_ITEMS
+        } else {
+            MAX_READ_AHEAD
+        };
         let size = node.data.len() + node.key.name.len();
-        self.read_ahead = (MAX_BATCH_BYTES / size)
-            .clamp(1, limit)
-            .min(self.read_ahead + READ_AHEAD_STEP);
+        // Assume that the next nodes are as large as this one, but grow gradually.
+        let fitting = (MAX_BATCH_BYTES / size).clamp(1, limit);
+        self.read_ahead = fitting.min(self.read_ahead + READ_AHEAD_STEP);
         match backoff {
             Some(backoff) => self.back_off(node.key, backoff, now),
             None => {
@@ -451,13 +538,18 @@ impl Backlog {
         self.last_retry_at =
             (self.last_retry_at + RETRY_SPACING_FACTOR * cost).max(now.monotonic + delay);
         self.withhold(key.clone(), Withheld::Until(self.last_retry_at));
-        !std::mem::replace(&mut self.notes.entry(key).or_default().was_refused, true)
+        let notes = self.notes.entry(key).or_default();
+        let is_first_refusal = !notes.was_refused;
+        notes.was_refused = true;
+        is_first_refusal
     }
 
     /// Records that this consumer's claim on an item has ended.
     pub(super) fn on_released(&mut self, key: ItemKey, backoff: Option<Backoff>, now: Now) {
+        if !self.holds(&key) {
+            return;
+        }
         match backoff {
-            _ if !self.holds(&key) => {}
             Some(backoff) => self.back_off(key, backoff, now),
             None => self.restore(key),
         }
@@ -516,6 +608,7 @@ impl Backlog {
     pub(super) fn on_items(&mut self, mut keys: BTreeSet<ItemKey>, now: Now) {
         self.timers.retain(|(_, key)| keys.contains(key));
         self.notes.retain(|key, _| keys.contains(key));
+        // A withheld item that still exists stays withheld, so it is taken out of `keys`.
         self.withheld.retain(|key, _| keys.remove(key));
         self.items = keys;
         self.needs_listing = false;
@@ -530,9 +623,14 @@ impl Backlog {
         if keys.is_none() && now.monotonic < self.claims_listed_at + HIDDEN_CLAIM_INTERVAL {
             return;
         }
-        let others = keys.into_iter().flatten().filter(|key| !self.holds(key));
-        let is_seen = |key: &ItemKey| self.claims.get(key) == Some(&true);
-        self.claims = others.map(|key| (key.clone(), is_seen(&key))).collect();
+        let mut claims = BTreeMap::new();
+        for key in keys.unwrap_or_default() {
+            if !self.holds(&key) {
+                let known = self.claims.get(&key).copied();
+                claims.insert(key, known.unwrap_or(Visibility::MayBeHidden));
+            }
+        }
+        self.claims = claims;
         self.claims_listed_at = now.monotonic;
     }
 
@@ -540,7 +638,7 @@ impl Backlog {
         if !exists {
             self.claims.remove(&key);
         } else if !self.holds(&key) {
-            self.claims.insert(key, true);
+            self.claims.insert(key, Visibility::Watched);
         }
     }
 
