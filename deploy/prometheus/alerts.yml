@@ -160,7 +160,7 @@ groups:
           summary: A partition has no owner, or keeps failing; run `zk explain` on the group's path.
 
       - alert: PartitionMemberCrashLooping
-        # The window bridges a change of coordinator, and a coordinator that is itself crashing.
+        # Only the coordinator sets the gauge. The window bridges a change of coordinator.
         expr: max by (job, path) (max_over_time(zk_recipes_partition_crash_loops[5m])) > 0
         labels: {severity: warning}
         annotations:

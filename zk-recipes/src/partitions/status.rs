@@ -79,11 +79,12 @@ pub enum MemberState {
     /// It has left, and its share is waiting for its rebalance delay or for another member.
     #[default]
     Absent,
-    /// It has restarted twice in a row without a [shutdown](super::Partitioner::shutdown), and has
-    /// not stayed up for a minute plus two session timeouts.
+    /// It has restarted twice in a row without a successful
+    /// [shutdown](super::Partitioner::shutdown), and has not stayed up for a minute plus two
+    /// session timeouts.
     ///
     /// It gets a share like any other member, so its partitions make little progress. If it does
-    /// not come back, they move as usual, and it is listed for another ten minutes.
+    /// not come back, they move as usual. It is listed until ten minutes after it has left.
     CrashLoop,
     /// It runs nothing, because it lists its partitions while the group has a stored set, or the
     /// other way around.
