@@ -2,8 +2,8 @@
 //!
 //! These tests measure the memory and file descriptors used by large numbers of connections,
 //! watches, four-letter words and child nodes. The measurements cover the whole process (server and
-//! clients), so the tests run one at a time. A test whose child processes hold copies of every
-//! socket is here too.
+//! clients), so the tests run one at a time. Tests that would disturb others in their process are
+//! here too, because they open many sockets or spawn children that hold copies of every socket.
 
 // The measurements read `/proc`.
 #![cfg(target_os = "linux")]
@@ -522,4 +522,79 @@ fn embedded_server_can_restart_while_child_processes_are_being_spawned() {
         }
         done.store(true, Ordering::Relaxed);
     });
+}
+
+#[cfg(feature = "sasl")]
+mod sasl {
+    use std::net::SocketAddr;
+    use std::time::{Duration, Instant};
+
+    use bytes::Bytes;
+    use testkit::raw::RawConnection;
+    use zk_auth::sasl::{Initiator, Login, Port, Service};
+    use zk_proto::jute::{Decode as _, Reader};
+    use zk_proto::session::{SaslRequest, SaslResponse};
+    use zk_proto::{ErrorCode, OpCode};
+    use zk_server_lite::ZkServer;
+
+    use crate::fixture::block_on;
+    use crate::serialize_tests;
+
+    /// Connects and runs the first round of a login. Returns the request that proves `password`.
+    fn begin_login(address: SocketAddr, password: &str) -> (RawConnection, SaslRequest) {
+        let (mut conn, _) = RawConnection::session(address, 30_000).unwrap();
+        let login = Login::DigestMd5 {
+            user: "app".to_owned(),
+            password: password.into(),
+        };
+        let initiator = Initiator::new(&login, Port::Client, Service::default()).unwrap();
+        let (mut exchange, token) = initiator.start_blocking("localhost").unwrap();
+
+        let token = Bytes::from(token).into();
+        let reply = conn.call(OpCode::SASL, &SaslRequest { token }).unwrap();
+        assert_eq!(reply.header.err, ErrorCode::OK);
+        let mut reader = Reader::new(&reply.body, "SaslResponse");
+        let challenge = SaslResponse::decode(&mut reader).unwrap().token.0;
+
+        let proof = exchange.step(challenge.as_deref()).unwrap().unwrap();
+        let token = Bytes::from(proof).into();
+        (conn, SaslRequest { token })
+    }
+
+    #[test]
+    fn wrong_passwords_are_throttled_but_the_right_one_is_accepted() {
+        /// How long a throttled login waits.
+        const LOGIN_DELAY: Duration = Duration::from_secs(2);
+        /// The server allows 21 failures at once, and ten a second after that. Whether or not it
+        /// delays any of this many, they take at least `LOGIN_DELAY`, so load cannot fail the test.
+        const GUESSES: usize = 42;
+
+        let _guard = serialize_tests();
+        let builder = ZkServer::builder().sasl_user("app", "secret");
+        let server = block_on(builder.start()).unwrap();
+        let address = server.addr().unwrap();
+        let mut logins: Vec<_> = (0..GUESSES)
+            .map(|_| begin_login(address, "wrong"))
+            .collect();
+        logins.push(begin_login(address, "secret"));
+
+        // Only the proofs are timed, and they are sent together. Without a throttle, that takes
+        // about one round trip, even on a busy machine.
+        let start = Instant::now();
+        let mut sent = Vec::new();
+        for (mut conn, request) in logins {
+            let xid = conn.send(OpCode::SASL, &request).unwrap();
+            sent.push((conn, xid));
+        }
+        let mut codes: Vec<_> = sent
+            .iter_mut()
+            .map(|(conn, xid)| conn.reply_to(*xid).unwrap().header.err)
+            .collect();
+        assert!(start.elapsed() >= LOGIN_DELAY, "no login was throttled");
+        assert_eq!(codes.pop(), Some(ErrorCode::OK));
+        assert_eq!(
+            codes,
+            [ErrorCode::SESSION_CLOSED_REQUIRE_SASL_AUTH; GUESSES]
+        );
+    }
 }

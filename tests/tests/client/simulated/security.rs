@@ -80,54 +80,6 @@ fn log_in(conn: &mut RawConnection, password: &str) -> Result<(), ErrorCode> {
     Ok(())
 }
 
-/// Runs the first round of a login, and returns the request that proves `password`.
-fn begin_login(conn: &mut RawConnection, password: &str) -> SaslRequest {
-    let user = "app".to_owned();
-    let password = password.into();
-    let login = Login::DigestMd5 { user, password };
-    let initiator = Initiator::new(&login, Port::Client, Service::default()).unwrap();
-    let (mut exchange, token) = initiator.start_blocking("localhost").unwrap();
-    let challenge = sasl_round(conn, token).unwrap();
-    let proof = exchange.step(challenge.as_deref()).unwrap().unwrap();
-    let token = Bytes::from(proof).into();
-    SaslRequest { token }
-}
-
-#[tokio::test]
-async fn wrong_sasl_passwords_are_throttled_but_the_right_one_is_accepted() {
-    /// How long a throttled login waits.
-    const LOGIN_DELAY: Duration = Duration::from_secs(2);
-    /// The server allows 21 failures at once, and ten a second after that. Whether or not it delays
-    /// any of this many, they take at least `LOGIN_DELAY`, so load cannot fail the test.
-    const GUESSES: usize = 42;
-
-    testkit::reserve_fds(3 * GUESSES as u64);
-    let server = with_users().start().await.unwrap();
-    let prepare = |password| {
-        let (mut conn, _) = RawConnection::session(server.addr().unwrap(), 30_000).unwrap();
-        let request = begin_login(&mut conn, password);
-        (conn, request)
-    };
-    let mut logins: Vec<_> = (0..GUESSES).map(|_| prepare("wrong")).collect();
-    logins.push(prepare("secret"));
-
-    // Only the proofs are timed, and they are sent together. Without a throttle, that takes about
-    // one round trip, even on a busy machine.
-    let start = std::time::Instant::now();
-    let mut sent = Vec::new();
-    for (mut conn, request) in logins {
-        let xid = conn.send(OpCode::SASL, &request).unwrap();
-        sent.push((conn, xid));
-    }
-    let mut codes: Vec<_> = sent
-        .iter_mut()
-        .map(|(conn, xid)| conn.reply_to(*xid).unwrap().header.err)
-        .collect();
-    assert!(start.elapsed() >= LOGIN_DELAY, "no login was throttled");
-    assert_eq!(codes.pop(), Some(ErrorCode::OK));
-    assert_eq!(codes, [AUTH_REQUIRED; GUESSES]);
-}
-
 fn resume(addr: SocketAddr, session: &ConnectResponse) -> Option<RawConnection> {
     let mut conn = RawConnection::open(addr).unwrap();
     let response = conn.attach(
