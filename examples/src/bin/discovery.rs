@@ -27,6 +27,9 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 const SERVICES: &str = "/examples/services";
 /// The timeout for the whole example.
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// The provider keeps offering instances if all of them fail, so retries need a limit. This one
+/// allows for two dead instances, each of which is skipped after two errors.
+const MAX_ATTEMPTS: usize = 5;
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
@@ -110,18 +113,25 @@ async fn call_repeatedly(
 
 /// Calls service instances until one responds, and returns the id of that instance.
 async fn call(greeter: &ServiceProvider) -> Result<String, BoxError> {
-    while let Some(instance) = greeter.instance().await? {
+    for _ in 0..MAX_ATTEMPTS {
+        let instance = greeter
+            .instance()
+            .await?
+            .ok_or("no instance is registered")?;
         match greeting(&instance).await {
-            Ok(id) if id == instance.id => return Ok(id),
+            Ok(id) if id == instance.id => {
+                greeter.note_success(&instance);
+                return Ok(id);
+            }
             Ok(other) => return Err(format!("{other} responded instead of {}", instance.id).into()),
             Err(error) => {
                 println!("call to {} failed: {error}", instance.id);
-                // After two errors, the provider temporarily skips this instance.
+                // After two errors in a row, the provider temporarily skips this instance.
                 greeter.note_error(&instance);
             }
         }
     }
-    Err("no instance is available".into())
+    Err(format!("the call failed {MAX_ATTEMPTS} times").into())
 }
 
 async fn greeting(instance: &ServiceInstance) -> io::Result<String> {

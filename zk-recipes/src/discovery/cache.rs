@@ -84,7 +84,7 @@ impl<T> fmt::Debug for ServiceCache<T> {
 }
 
 impl<T> ServiceCache<T> {
-    fn watcher(&self) -> &TreeCacheWatcher {
+    pub(super) fn watcher(&self) -> &TreeCacheWatcher {
         self.children.cache().watcher()
     }
 }
@@ -143,10 +143,11 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
         })
     }
 
-    /// Waits for the initial load to complete, and returns the current instances.
-    pub(super) async fn wait_loaded(&self) -> Result<Instances<T>, Error> {
+    /// Waits for the initial load to complete, and parses the instances that have changed.
+    pub(super) async fn wait_loaded(&self) -> Result<(), Error> {
         self.watcher().wait_loaded().await?;
-        Ok(self.children.snapshot().await)
+        self.children.snapshot().await;
+        Ok(())
     }
 
     /// Waits until the cache reflects every change that any client made before this call.

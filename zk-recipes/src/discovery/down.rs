@@ -11,10 +11,13 @@ use tokio::time::Instant;
 /// Controls when a [`ServiceProvider`](crate::discovery::ServiceProvider) considers an instance to
 /// be down.
 ///
-/// The provider skips an instance once the number of [reported
-/// errors](crate::discovery::ServiceProvider::note_error) reaches a threshold. By default, an
+/// The provider skips an instance once the number of consecutive [reported
+/// errors](crate::discovery::ServiceProvider::note_error) reaches a threshold. A [reported
+/// success](crate::discovery::ServiceProvider::note_success) resets the count. By default, an
 /// instance is marked as down after 2 errors, and becomes available again 30 seconds after the
-/// first error.
+/// first of them.
+///
+/// Unlike Curator's, the provider ignores the marks if they would leave it with no instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DownInstancePolicy {
     error_threshold: u32,
@@ -22,9 +25,9 @@ pub struct DownInstancePolicy {
 }
 
 impl DownInstancePolicy {
-    /// Creates a policy that marks an instance as down after `error_threshold` errors.
+    /// Creates a policy that marks an instance as down after `error_threshold` consecutive errors.
     ///
-    /// Once `timeout` has elapsed since the first error, the error count resets and the instance
+    /// Once `timeout` has elapsed since the first of them, the error count resets and the instance
     /// becomes available again.
     pub fn new(error_threshold: u32, timeout: Duration) -> Self {
         Self {
@@ -40,8 +43,8 @@ impl Default for DownInstancePolicy {
     }
 }
 
-/// Tracks the number of errors reported for each instance, keyed by instance id and registration
-/// time.
+/// Tracks the number of consecutive errors reported for each instance, keyed by instance id and
+/// registration time.
 #[derive(Debug)]
 pub(super) struct DownInstances {
     policy: DownInstancePolicy,
@@ -52,6 +55,15 @@ pub(super) struct DownInstances {
 struct ErrorWindow {
     first_error_at: Instant,
     count: u32,
+    is_marked: bool,
+}
+
+/// Describes a new down mark.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Mark {
+    pub(super) errors: u32,
+    /// The time until the instance is available again.
+    pub(super) duration: Duration,
 }
 
 impl ErrorWindow {
@@ -68,7 +80,12 @@ impl DownInstances {
         }
     }
 
-    pub(super) fn record_error(&mut self, (id, registered_ms): (&str, i64), now: Instant) {
+    /// Counts an error. Returns the mark if this error marked the instance as down.
+    pub(super) fn record_error(
+        &mut self,
+        (id, registered_ms): (&str, i64),
+        now: Instant,
+    ) -> Option<Mark> {
         let timeout = self.policy.timeout;
         self.windows
             .retain(|_, window| window.is_active(timeout, now));
@@ -78,20 +95,35 @@ impl DownInstances {
             .or_insert(ErrorWindow {
                 first_error_at: now,
                 count: 0,
+                is_marked: false,
             });
-        window.count = window.count.saturating_add(1);
+        if window.is_marked {
+            return None;
+        }
+        window.count += 1;
+        // A zero timeout turns marking off.
+        window.is_marked =
+            window.count >= self.policy.error_threshold && window.is_active(timeout, now);
+        window.is_marked.then(|| Mark {
+            errors: window.count,
+            duration: timeout - now.duration_since(window.first_error_at),
+        })
+    }
+
+    /// Resets the error count of an instance that is not marked as down.
+    ///
+    /// A mark stays, because the successful call may have started before the errors.
+    pub(super) fn record_success(&mut self, key: (&str, i64)) {
+        self.windows.retain(|(id, registered_ms), window| {
+            window.is_marked || (&**id, *registered_ms) != key
+        });
     }
 
     /// Returns the id and registration time of each instance that is down at time `now`, in
     /// sorted order.
     pub(super) fn down_at(&self, now: Instant) -> Vec<(&str, i64)> {
-        let DownInstancePolicy {
-            error_threshold,
-            timeout,
-        } = self.policy;
-        let is_down = |window: &ErrorWindow| {
-            window.count >= error_threshold && window.is_active(timeout, now)
-        };
+        let is_down =
+            |window: &ErrorWindow| window.is_marked && window.is_active(self.policy.timeout, now);
         let down = self.windows.iter().filter(|(_, window)| is_down(window));
         down.map(|((id, registered_ms), _)| (&**id, *registered_ms))
             .collect()
@@ -128,5 +160,35 @@ mod tests {
         down.record_error(ada, at(0));
         down.record_error(ben, at(1_000_000));
         assert_eq!(down.down_at(at(2_000_000)), [ada, ben]);
+    }
+
+    #[test]
+    fn success_resets_error_count_but_does_not_lift_mark() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut down = DownInstances::new(DownInstancePolicy::default());
+        let ada = ("ada", 1);
+        down.record_error(ada, at(0));
+        down.record_success(ada);
+        assert_eq!(down.record_error(ada, at(10)), None);
+        // Only a success of the same registration counts.
+        down.record_success(("ada", 2));
+        down.record_success(("ben", 1));
+        let mark = Mark {
+            errors: 2,
+            duration: Duration::from_secs(25),
+        };
+        assert_eq!(down.record_error(ada, at(15)), Some(mark));
+        down.record_success(ada);
+        // Further errors neither report the mark again nor extend it.
+        assert_eq!(down.record_error(ada, at(39)), None);
+        assert_eq!(down.down_at(at(39)), [ada]);
+        assert!(down.down_at(at(40)).is_empty());
+    }
+
+    #[test]
+    fn zero_timeout_never_marks_an_instance() {
+        let mut down = DownInstances::new(DownInstancePolicy::new(1, Duration::ZERO));
+        assert_eq!(down.record_error(("ada", 1), Instant::now()), None);
     }
 }

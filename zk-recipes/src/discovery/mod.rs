@@ -28,6 +28,7 @@ mod instance;
 mod jackson;
 mod provider;
 mod registration;
+mod removal_delay;
 mod strategy;
 mod uri_spec;
 

@@ -2,12 +2,16 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use super::down::{DownInstancePolicy, DownInstances};
+use super::removal_delay::RemovalDelay;
 use super::strategy::{ProviderStrategy, RoundRobinStrategy};
 use super::{Instances, ServiceCache, ServiceDiscovery, ServiceInstance};
 use crate::cache::snapshot::Delta;
@@ -34,8 +38,10 @@ type Filter<T> = Box<dyn Fn(&ServiceInstance<T>) -> bool + Send + Sync>;
 ///
 /// // Pick an instance for each call.
 /// if let Some(instance) = web.instance().await? {
-///     if call(&instance).await.is_err() {
-///         web.note_error(&instance); // two errors mark the instance as down for a while
+///     match call(&instance).await {
+///         Ok(()) => web.note_success(&instance),
+///         // Two errors in a row mark the instance as down for a while.
+///         Err(_) => web.note_error(&instance),
 ///     }
 /// }
 /// # Ok(()) }
@@ -43,7 +49,11 @@ type Filter<T> = Box<dyn Fn(&ServiceInstance<T>) -> bool + Send + Sync>;
 ///
 /// Pick a new instance for each request instead of reusing one, because an instance can disappear
 /// at any time. A killed process stays registered until its session expires, so report unreachable
-/// instances with [`note_error`](Self::note_error).
+/// instances with [`note_error`](Self::note_error), and every other call with
+/// [`note_success`](Self::note_success).
+///
+/// A healthy instance also disappears if it loses its session. To keep calling it, set a
+/// [`removal_delay`](ServiceProviderBuilder::removal_delay).
 ///
 /// Clones share the same provider. Instances come from a [`ServiceCache`], so picking one does not
 /// contact the server.
@@ -51,40 +61,62 @@ type Filter<T> = Box<dyn Fn(&ServiceInstance<T>) -> bool + Send + Sync>;
 pub struct ServiceProvider<T = Value> {
     cache: ServiceCache<T>,
     selector: Arc<Selector<T>>,
+    /// The task that records the time of each removal, if there is a removal delay.
+    follower: Option<Arc<AbortOnDrop>>,
+}
+
+struct AbortOnDrop(AbortHandle);
+
+impl Drop for AbortOnDrop {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
 }
 
 /// The state that a provider uses to pick instances. All clones of the provider share it.
 struct Selector<T> {
     strategy: Box<dyn ProviderStrategy<T>>,
     filters: Vec<Filter<T>>,
-    candidates: Mutex<Candidates<T>>,
+    state: Mutex<State<T>>,
+    /// Whether the last pick was among instances that are marked as down.
+    is_ignoring_marks: AtomicBool,
 }
 
 /// The instances that are enabled and not down, updated incrementally.
-struct Candidates<T> {
+struct State<T> {
     errors: DownInstances,
-    /// The registered instances at the last update.
-    registered: Instances<T>,
+    removal_delay: RemovalDelay<T>,
+    /// The registered and the delayed instances at the last update.
+    known: Instances<T>,
     /// The sorted registration keys of the instances that were down at the last update.
-    down: Vec<(String, i64)>,
+    down: Arc<[(String, i64)]>,
     usable: Instances<T>,
 }
 
-impl<T> Candidates<T> {
-    fn update(&mut self, registered: Instances<T>) -> Instances<T> {
-        let down = self.errors.down_at(Instant::now());
+/// A copy of the [`State`] for one pick, so that the caller's filters run outside the lock.
+struct Candidates<T> {
+    registered: Instances<T>,
+    known: Instances<T>,
+    down: Arc<[(String, i64)]>,
+    usable: Instances<T>,
+}
+
+impl<T> State<T> {
+    fn update(&mut self, registered: Instances<T>, now: Instant) -> Candidates<T> {
+        let known = self.removal_delay.update(&registered, now);
+        let down = self.errors.down_at(now);
         let is_usable = |instance: &Arc<ServiceInstance<T>>| {
             instance.enabled && down.binary_search(&instance.registration_key()).is_err()
         };
         let was_down = self.down.iter().map(|(id, time)| (id.as_str(), *time));
-        if self.registered.is_empty() || was_down.ne(down.iter().copied()) {
-            self.usable = registered.filter(is_usable);
+        if self.known.is_empty() || was_down.ne(down.iter().copied()) {
+            self.usable = known.filter(is_usable);
             self.down = down
                 .iter()
                 .map(|&(id, time)| (id.to_owned(), time))
                 .collect();
         } else {
-            for delta in self.registered.diff(&registered) {
+            for delta in self.known.diff(&known) {
                 match delta {
                     Delta::Added(new) | Delta::Changed { new, .. } if is_usable(&new.value) => {
                         self.usable.insert(new);
@@ -96,8 +128,69 @@ impl<T> Candidates<T> {
                 }
             }
         }
-        self.registered = registered;
-        self.usable.clone()
+        self.known = known.clone();
+        Candidates {
+            registered,
+            known,
+            down: Arc::clone(&self.down),
+            usable: self.usable.clone(),
+        }
+    }
+}
+
+impl<T> Candidates<T> {
+    fn is_down(&self, instance: &ServiceInstance<T>) -> bool {
+        let key = instance.registration_key();
+        self.down
+            .binary_search_by(|(id, time)| (id.as_str(), *time).cmp(&key))
+            .is_ok()
+    }
+}
+
+impl<T> Selector<T> {
+    fn passes_filters(&self, instance: &ServiceInstance<T>) -> bool {
+        self.filters.iter().all(|predicate| predicate(instance))
+    }
+
+    /// Returns the instances to pick from, and whether they are marked as down.
+    fn select(&self, candidates: &Candidates<T>) -> (Instances<T>, bool) {
+        let usable = if self.filters.is_empty() {
+            candidates.usable.clone()
+        } else {
+            candidates
+                .usable
+                .filter(|instance| self.passes_filters(instance))
+        };
+        if !usable.is_empty() || candidates.down.is_empty() {
+            return (usable, false);
+        }
+        let is_only_marked = |instance: &Arc<ServiceInstance<T>>| {
+            instance.enabled && candidates.is_down(instance) && self.passes_filters(instance)
+        };
+        // An instance that is both marked and unregistered has probably crashed, so it comes last.
+        let mut marked = candidates.registered.filter(is_only_marked);
+        if marked.is_empty() {
+            marked = candidates.known.filter(is_only_marked);
+        }
+        let is_marked = !marked.is_empty();
+        (marked, is_marked)
+    }
+}
+
+/// Starts the delay of each removal when it happens, even if nothing picks an instance.
+async fn follow_removals<T: DeserializeOwned + Send + Sync + 'static>(
+    cache: ServiceCache<T>,
+    selector: Arc<Selector<T>>,
+) {
+    let mut watcher = cache.watcher().clone();
+    while watcher.changed().await {
+        // A pick returns the error of a cache that has not loaded.
+        if cache.wait_loaded().await.is_ok() {
+            let mut state = selector.state.lock();
+            state
+                .removal_delay
+                .update(&cache.instances(), Instant::now());
+        }
     }
 }
 
@@ -106,6 +199,7 @@ impl<T> Clone for ServiceProvider<T> {
         Self {
             cache: self.cache.clone(),
             selector: Arc::clone(&self.selector),
+            follower: self.follower.clone(),
         }
     }
 }
@@ -119,7 +213,10 @@ impl<T> fmt::Debug for ServiceProvider<T> {
 }
 
 impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProvider<T> {
-    /// Picks an instance, or returns `None` if none is available.
+    /// Picks an instance, or returns `None` if no enabled instance passes the filters.
+    ///
+    /// This skips instances that are [marked as down](Self::note_error). If all of them are, it
+    /// picks one anyway, so limit the number of times that you retry a call.
     ///
     /// The first call waits for the cache's initial load. Later calls return immediately, even
     /// while the client is disconnected.
@@ -166,26 +263,69 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProvider<T> {
     }
 
     async fn available(&self) -> Result<Instances<T>, Error> {
-        let registered = self.cache.wait_loaded().await?;
-        let usable = self.selector.candidates.lock().update(registered);
-        Ok(match &self.selector.filters[..] {
-            [] => usable,
-            filters => {
-                usable.filter(|instance| filters.iter().all(|predicate| predicate(instance)))
-            }
-        })
+        self.cache.wait_loaded().await?;
+        let candidates = {
+            // Read the cache under the lock. An older snapshot from a concurrent pick would look
+            // like a removal to the removal delay.
+            let mut state = self.selector.state.lock();
+            state.update(self.cache.instances(), Instant::now())
+        };
+        let (available, is_ignoring_marks) = self.selector.select(&candidates);
+        self.log_ignoring_marks(is_ignoring_marks, available.len());
+        Ok(available)
     }
 
-    /// Reports that a request to the given instance failed. See [`DownInstancePolicy`].
+    fn log_ignoring_marks(&self, is_ignoring: bool, instances: usize) {
+        let flag = &self.selector.is_ignoring_marks;
+        if flag.swap(is_ignoring, Ordering::Relaxed) == is_ignoring {
+            return;
+        }
+        let path = self.cache.path();
+        if is_ignoring {
+            tracing::warn!(
+                %path,
+                instances,
+                "every instance of the service is marked as down; ignoring the marks"
+            );
+        } else {
+            tracing::info!(%path, instances, "no longer ignoring the down marks of the service");
+        }
+    }
+
+    /// Reports that a request to the given instance failed.
+    ///
+    /// Consecutive errors mark the instance as down, according to the [`DownInstancePolicy`]. Also
+    /// call [`note_success`](Self::note_success), or all errors count as consecutive.
     #[doc(alias = "noteError")]
     pub fn note_error(&self, instance: &ServiceInstance<T>) {
-        let errors = &mut self.selector.candidates.lock().errors;
-        errors.record_error(instance.registration_key(), Instant::now());
+        let key = instance.registration_key();
+        let mut state = self.selector.state.lock();
+        let mark = state.errors.record_error(key, Instant::now());
+        drop(state);
+        if let Some(mark) = mark {
+            tracing::warn!(
+                path = %self.cache.path(),
+                id = instance.id,
+                address = instance.authority().or_else(|| instance.ssl_authority()),
+                errors = mark.errors,
+                duration = ?mark.duration,
+                "marked a service instance as down after consecutive errors"
+            );
+        }
+    }
+
+    /// Reports that a request to the given instance succeeded, which resets its error count.
+    ///
+    /// An instance that is already marked as down stays so until the mark expires.
+    pub fn note_success(&self, instance: &ServiceInstance<T>) {
+        let mut state = self.selector.state.lock();
+        state.errors.record_success(instance.registration_key());
     }
 
     /// Returns the underlying cache.
     ///
-    /// Unlike the provider, the cache also lists instances that are disabled, down or filtered out.
+    /// Unlike the provider, the cache also lists instances that are disabled, down or filtered out,
+    /// and it has no removal delay.
     pub fn cache(&self) -> &ServiceCache<T> {
         &self.cache
     }
@@ -199,6 +339,7 @@ pub struct ServiceProviderBuilder<T = Value> {
     strategy: Box<dyn ProviderStrategy<T>>,
     filters: Vec<Filter<T>>,
     policy: DownInstancePolicy,
+    removal_delay: Duration,
 }
 
 impl<T> fmt::Debug for ServiceProviderBuilder<T> {
@@ -218,6 +359,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProviderBuilder<T> {
             strategy: Box::new(RoundRobinStrategy::default()),
             filters: Vec::new(),
             policy: DownInstancePolicy::default(),
+            removal_delay: Duration::ZERO,
         }
     }
 
@@ -248,6 +390,47 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProviderBuilder<T> {
         self
     }
 
+    /// Keeps offering an instance for `delay` after its node has disappeared. Defaults to zero.
+    ///
+    /// Healthy instances lose their sessions if the network cuts them off from ZooKeeper. With a
+    /// delay, callers keep using them until they have registered again.
+    ///
+    /// * The delay starts when the provider's cache learns of the removal. It is the same for a
+    ///   session expiry, a crash and an [`unregister`](super::ServiceRegistration::unregister).
+    /// * A registration with the same id replaces the delayed instance.
+    /// * An instance that was disabled when it disappeared is not offered, so an instance that
+    ///   drains must disable itself first.
+    /// * Down marks still apply. A crashed instance is offered for longer, so report failed calls
+    ///   with [`note_error`](ServiceProvider::note_error). A delayed instance that is marked is
+    ///   picked only if there is no other instance at all.
+    ///
+    /// The provider's [`cache`](ServiceProvider::cache) always shows the registry as it is.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let server = zk_server_lite::ZkServer::start().await?;
+    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
+    /// use std::time::Duration;
+    /// use zk_recipes::discovery::{ServiceDiscovery, ServiceInstance};
+    ///
+    /// let discovery = ServiceDiscovery::new(&client, "/services")?;
+    /// let registration = discovery.register(ServiceInstance::builder("web").build())?;
+    /// registration.wait_created().await?;
+    /// let web = discovery.provider("web").removal_delay(Duration::from_secs(120)).start()?;
+    /// assert!(web.instance().await?.is_some());
+    ///
+    /// registration.unregister().await?;
+    /// web.cache().sync().await?;
+    /// assert!(web.cache().instances().is_empty());
+    /// assert!(web.instance().await?.is_some());
+    /// # Ok(()) }
+    /// ```
+    pub fn removal_delay(mut self, delay: Duration) -> Self {
+        self.removal_delay = delay;
+        self
+    }
+
     /// Starts the provider without waiting for the initial load.
     ///
     /// # Errors
@@ -259,18 +442,27 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProviderBuilder<T> {
     /// Panics unless called within a tokio runtime that has timers enabled.
     #[doc(alias = "build")]
     pub fn start(self) -> Result<ServiceProvider<T>, Error> {
-        Ok(ServiceProvider {
-            cache: self.discovery.cache(&self.name)?,
-            selector: Arc::new(Selector {
-                strategy: self.strategy,
-                filters: self.filters,
-                candidates: Mutex::new(Candidates {
-                    errors: DownInstances::new(self.policy),
-                    registered: Instances::default(),
-                    down: Vec::new(),
-                    usable: Instances::default(),
-                }),
+        let cache = self.discovery.cache(&self.name)?;
+        let selector = Arc::new(Selector {
+            strategy: self.strategy,
+            filters: self.filters,
+            state: Mutex::new(State {
+                errors: DownInstances::new(self.policy),
+                removal_delay: RemovalDelay::new(self.removal_delay),
+                known: Instances::default(),
+                down: Arc::default(),
+                usable: Instances::default(),
             }),
+            is_ignoring_marks: AtomicBool::new(false),
+        });
+        let follower = (!self.removal_delay.is_zero()).then(|| {
+            let task = tokio::spawn(follow_removals(cache.clone(), Arc::clone(&selector)));
+            Arc::new(AbortOnDrop(task.abort_handle()))
+        });
+        Ok(ServiceProvider {
+            cache,
+            selector,
+            follower,
         })
     }
 }
