@@ -84,6 +84,8 @@ struct NodeTask {
     /// The czxid of our node; `None` if it does not exist or its create is still in flight.
     czxid: Option<Zxid>,
     ownership: Ownership,
+    /// The last session in which the node was known to exist.
+    confirmed_session: Option<SessionId>,
     /// The node's czxid and the data generation at the time of the last write.
     written: Option<(Zxid, u64)>,
     /// This client's last confirmed write to the node.
@@ -136,6 +138,7 @@ impl ManagedNode {
             create_first: matches!(kind, NodeKind::Ephemeral | NodeKind::Ttl(_)),
             czxid: None,
             ownership: Ownership::new(take_over),
+            confirmed_session: None,
             written: None,
             last_write: None,
             unconfirmed: None,
@@ -289,7 +292,7 @@ impl NodeTask {
         let action = self.ownership.decide(self.kind, session, found.as_ref());
         match (action, found) {
             (Action::Keep, Some(stat)) => {
-                self.ownership.confirm(session);
+                self.confirm(session);
                 if self.czxid.replace(stat.czxid) != Some(stat.czxid) {
                     self.last_touch = None;
                 }
@@ -394,10 +397,23 @@ impl NodeTask {
         Ok(())
     }
 
+    /// Records that the node exists in `session`.
+    fn confirm(&mut self, session: SessionId) {
+        self.ownership.confirm(session);
+        let previous = self.confirmed_session.replace(session);
+        if self.kind == NodeKind::Ephemeral && previous.is_some_and(|old| old != session) {
+            tracing::info!(
+                path = %self.path,
+                session_id = %session,
+                "restored an ephemeral node in a new session"
+            );
+        }
+    }
+
     fn on_created(&mut self, session: SessionId, czxid: Zxid, desired: Desired) {
         // Record ownership now. If another client takes the path before our next read, we must
         // yield to it instead of replacing its node.
-        self.ownership.confirm(session);
+        self.confirm(session);
         self.written = Some((czxid, desired.generation));
         self.last_data = desired.data;
         self.czxid = Some(czxid);
