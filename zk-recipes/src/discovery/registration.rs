@@ -74,11 +74,18 @@ impl<T: Serialize> ServiceRegistration<T> {
     ///
     /// The node is updated in place, so the instance stays registered throughout.
     ///
+    /// **Do not update a static or permanent instance after its successor has started.** Such a
+    /// node has no owner, so the update overwrites the successor's data, and `unregister` then
+    /// deletes the node.
+    ///
     /// # Errors
     ///
     /// * [`InvalidArgument`](ErrorKind::InvalidArgument) if `instance` has a different service
     ///   name, id or type.
     /// * [`Serialize`](ErrorKind::Serialize) if the payload cannot be serialized as JSON.
+    /// * [`TakenOver`](ErrorKind::TakenOver) if another process has registered a dynamic instance
+    ///   with this id, before or during the call. The new data is still used if this process
+    ///   registers again.
     /// * The errors of [`PersistentNode::set_data`](crate::nodes::PersistentNode::set_data).
     ///
     /// # Cancellation
@@ -88,7 +95,7 @@ impl<T: Serialize> ServiceRegistration<T> {
     #[doc(alias = "updateService")]
     pub fn update(&self, instance: ServiceInstance<T>) -> Operation<'_, ()> {
         match self.serialize_update(instance) {
-            Ok(data) => self.node.set_data(data),
+            Ok(data) => self.node.set_data_unless_taken_over(data),
             Err(error) => Operation::read(&self.client, self.path().as_str(), async { Err(error) }),
         }
     }

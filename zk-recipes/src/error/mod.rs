@@ -145,6 +145,12 @@ pub enum ErrorKind {
         /// Whether the existing node is ephemeral.
         ephemeral: bool,
     },
+    /// A service instance was not updated, because another process has registered the same id.
+    ///
+    /// The registration uses the new data if it registers again, which it does once the other
+    /// process's node is gone. See [`NodeState::TakenOver`](crate::nodes::NodeState::TakenOver).
+    #[cfg(feature = "discovery")]
+    TakenOver,
     /// A different kind of recipe is already using the path.
     ///
     /// The other recipe may come from this crate, Curator or kazoo. The two recipes do not block
@@ -570,6 +576,13 @@ impl fmt::Display for Error {
                      recipe; delete the node, or choose another path"
                 )
             }
+            #[cfg(feature = "discovery")]
+            ErrorKind::TakenOver => write!(
+                f,
+                "{path}: failed to update the instance{loss_detail}: another process has \
+                 registered the same id; this process registers with the new data once that \
+                 instance is gone, so unregister if it is shutting down"
+            ),
             ErrorKind::RecipeConflict { node, recipe } => {
                 let other =
                     recipe.map_or_else(|| "another recipe".to_owned(), |kind| format!("a {kind}"));

@@ -111,6 +111,34 @@ impl ManagedNode {
         Operation::detached(&self.client, self.path.as_str(), self.write(data))
     }
 
+    /// Like [`set_data`](Self::set_data), but fails instead of waiting while another client's node
+    /// is at the path. The data is still used if the node is created again.
+    #[cfg(feature = "discovery")]
+    pub(crate) fn set_data_unless_taken_over(&self, data: Bytes) -> Operation<'_, ()> {
+        let taken_over = async {
+            let mut state = self.watcher.state();
+            let mut outcome = Outcome::NotDone;
+            while state != NodeState::TakenOver {
+                if state == NodeState::Closed {
+                    // The write fails with its own error.
+                    return std::future::pending().await;
+                }
+                // The write may reach our node before the takeover, and lose its reply.
+                outcome = Outcome::Unknown;
+                state = self.watcher.next_state(Some(&state)).await;
+            }
+            Error::new(self.path.as_str(), ErrorKind::TakenOver).with_outcome(outcome)
+        };
+        Operation::detached(&self.client, self.path.as_str(), async {
+            tokio::select! {
+                // The write goes first, because its first poll stores the data.
+                biased;
+                result = self.write(data) => result,
+                error = taken_over => Err(error),
+            }
+        })
+    }
+
     async fn write(&self, data: Bytes) -> Result<(), Error> {
         if self.watcher.state() == NodeState::Closed {
             return Err(self.closed_error());
