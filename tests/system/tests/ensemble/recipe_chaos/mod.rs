@@ -5,6 +5,7 @@
 
 mod barriers;
 mod checker;
+mod discovery;
 mod faults;
 mod pipeline;
 mod replay;

@@ -1,0 +1,397 @@
+//! Tests that neither failed calls nor lost sessions leave a service provider without instances.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use fastrand::Rng;
+use testkit::log::{Level, LogCapture};
+use tests::recipe_support::{fails, ok};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use zk_client::{Client, Outcome};
+use zk_recipes::discovery::{
+    ServiceDiscovery, ServiceInstance, ServiceProvider, ServiceRegistration,
+};
+use zk_recipes::error::ErrorKind;
+use zk_recipes::nodes::NodeState;
+use zk_server_lite::{Network, ZkEnsemble, run_seeded};
+
+use super::{FAULTS, ensemble_builder, faults, seeds};
+
+const IDS: [&str; 3] = ["ada", "ben", "cleo"];
+const TICK: Duration = Duration::from_millis(500);
+const SESSION: Duration = Duration::from_secs(4);
+/// The default timeout of a `DownInstancePolicy`.
+const MARK_DURATION: Duration = Duration::from_secs(30);
+/// Longer than any incident in these tests, including its recovery.
+const DELAY: Duration = Duration::from_secs(300);
+const SECOND: Duration = Duration::from_secs(1);
+
+const MARKED: &str = "marked a service instance as down";
+const IGNORING: &str = "ignoring the marks";
+const NOT_IGNORING: &str = "no longer ignoring";
+const RESTORED: &str = "restored an ephemeral node in a new session";
+
+/// A process with its own connection to the ensemble.
+struct Host {
+    network: Network<ZkEnsemble>,
+    discovery: ServiceDiscovery,
+}
+
+impl Host {
+    async fn start(ensemble: &ZkEnsemble) -> Self {
+        let network = ensemble.network();
+        let builder = Client::builder(ensemble.connect_string()).unwrap();
+        let builder = builder.connector(network.connector());
+        let client = ok(builder.session_timeout(SESSION).connect()).await;
+        Self {
+            network,
+            discovery: ServiceDiscovery::new(&client, "/services").unwrap(),
+        }
+    }
+
+    async fn register(&self, instance: ServiceInstance) -> ServiceRegistration {
+        let registration = self.discovery.register(instance).unwrap();
+        ok(registration.wait_created()).await;
+        registration
+    }
+
+    async fn provider(&self, removal_delay: Duration) -> ServiceProvider {
+        let builder = self.discovery.provider("web");
+        let provider = builder.removal_delay(removal_delay).start().unwrap();
+        ok(provider.cache().sync()).await;
+        provider
+    }
+}
+
+/// A gateway and three registered backends.
+struct Fleet {
+    ensemble: ZkEnsemble,
+    gateway: Host,
+    backends: Vec<Host>,
+    registrations: BTreeMap<&'static str, ServiceRegistration>,
+}
+
+impl Fleet {
+    async fn start(seed: u64) -> Self {
+        let ensemble = ok(ensemble_builder(seed).tick_time(TICK).start()).await;
+        let mut backends = Vec::new();
+        let mut registrations = BTreeMap::new();
+        for id in IDS {
+            let backend = Host::start(&ensemble).await;
+            registrations.insert(id, backend.register(instance(id, 1)).await);
+            backends.push(backend);
+        }
+        Self {
+            gateway: Host::start(&ensemble).await,
+            ensemble,
+            backends,
+            registrations,
+        }
+    }
+
+    fn networks(&self) -> Vec<Network<ZkEnsemble>> {
+        let hosts = self.backends.iter().chain([&self.gateway]);
+        hosts.map(|host| host.network.clone()).collect()
+    }
+
+    async fn unregister(&mut self, id: &str) {
+        ok(self.registrations.remove(id).unwrap().unregister()).await;
+    }
+}
+
+fn instance(id: &str, port: u16) -> ServiceInstance {
+    ServiceInstance::builder("web").id(id).port(port).build()
+}
+
+async fn offered(provider: &ServiceProvider) -> Vec<String> {
+    let instances = ok(provider.instances()).await;
+    instances.iter().map(|found| found.id.clone()).collect()
+}
+
+/// Returns what `provider` offers once it has seen every change.
+async fn synced(provider: &ServiceProvider) -> Vec<String> {
+    ok(provider.cache().sync()).await;
+    offered(provider).await
+}
+
+async fn mark_down(provider: &ServiceProvider, id: &str) {
+    let instances = ok(provider.instances()).await;
+    let instance = instances.get(id).unwrap();
+    provider.note_error(instance);
+    provider.note_error(instance);
+}
+
+/// Makes one call, reports its result, and returns the id of the instance.
+async fn call(provider: &ServiceProvider, is_failure: impl FnOnce(&str) -> bool) -> String {
+    let instance = provider.instance().await.unwrap();
+    let instance = instance.expect("every call should get an instance");
+    if is_failure(&instance.id) {
+        provider.note_error(&instance);
+    } else {
+        provider.note_success(&instance);
+    }
+    instance.id.clone()
+}
+
+/// Makes 100 calls a second, of which the fraction `error_rate` fails.
+async fn call_forever(provider: &ServiceProvider, mut rng: Rng, error_rate: f64) {
+    loop {
+        for _ in 0..25 {
+            call(provider, |_| rng.f64() < error_rate).await;
+        }
+        sleep(SECOND / 4).await;
+    }
+}
+
+#[test]
+fn every_call_gets_an_instance_at_any_error_rate() {
+    run_seeded(seeds(), async |seed| {
+        let fleet = Fleet::start(seed).await;
+        let provider = fleet.gateway.provider(Duration::ZERO).await;
+        let mut rng = Rng::with_seed(seed);
+        for error_rate in [0.001, 0.01, 0.3, 1.0] {
+            let calls = call_forever(&provider, rng.fork(), error_rate);
+            timeout(MARK_DURATION + SECOND, calls).await.unwrap_err();
+        }
+    });
+}
+
+#[test]
+fn only_consecutive_errors_exclude_an_instance() {
+    run_seeded(seeds(), async |seed| {
+        let fleet = Fleet::start(seed).await;
+        let provider = fleet.gateway.provider(Duration::ZERO).await;
+        let mut rng = Rng::with_seed(seed);
+        let crashed = IDS[rng.usize(..IDS.len())];
+        let mut has_just_failed = BTreeMap::new();
+        let mut calls_to_crashed = 0;
+        for _ in 0..300 {
+            // The healthy instances fail often, but never twice in a row.
+            let is_failure = |id: &str| {
+                let has_failed: &mut bool = has_just_failed.entry(id.to_owned()).or_default();
+                *has_failed = id == crashed || (!*has_failed && rng.bool());
+                *has_failed
+            };
+            calls_to_crashed += usize::from(call(&provider, is_failure).await == crashed);
+        }
+        assert_eq!(calls_to_crashed, 2);
+        let healthy: Vec<_> = IDS.into_iter().filter(|id| *id != crashed).collect();
+        assert_eq!(offered(&provider).await, healthy);
+
+        // A call that was in flight does not lift the mark.
+        provider.note_success(provider.cache().instances().get(crashed).unwrap());
+        assert_eq!(offered(&provider).await, healthy);
+        sleep(MARK_DURATION).await;
+        assert_eq!(offered(&provider).await, IDS);
+    });
+}
+
+#[test]
+fn ignoring_marks_respects_filters_and_logs_each_change_once() {
+    run_seeded([testkit::seed()], async |seed| {
+        let fleet = Fleet::start(seed).await;
+        let builder = fleet.gateway.discovery.provider("web");
+        let provider = builder.filter(|found| found.id != "cleo").start().unwrap();
+        assert_eq!(synced(&provider).await, ["ada", "ben"]);
+        let (log, _guard) = LogCapture::start(Level::INFO);
+        let counts = || [MARKED, IGNORING, NOT_IGNORING].map(|text| log.lines_with(text).len());
+        for _ in 0..100 {
+            call(&provider, |_| true).await;
+        }
+        assert_eq!(offered(&provider).await, ["ada", "ben"]);
+        assert_eq!(counts(), [2, 1, 0], "{}", log.text());
+
+        // A marked instance that is disabled is not a candidate either.
+        let mut ben = (*provider.cache().instances()[1]).clone();
+        ben.enabled = false;
+        ok(fleet.registrations["ben"].update(ben)).await;
+        assert_eq!(synced(&provider).await, ["ada"]);
+
+        let _dan = fleet.gateway.register(instance("dan", 1)).await;
+        assert_eq!(synced(&provider).await, ["dan"]);
+        assert_eq!(offered(&provider).await, ["dan"]);
+        assert_eq!(counts(), [2, 1, 1], "{}", log.text());
+    });
+}
+
+#[test]
+fn removal_delay_keeps_instances_while_their_sessions_are_lost() {
+    run_seeded(seeds(), async |seed| {
+        let fleet = Fleet::start(seed).await;
+        let plain = fleet.gateway.provider(Duration::ZERO).await;
+        let delayed = fleet.gateway.provider(DELAY).await;
+        let mut rng = Rng::with_seed(seed);
+        let (log, _guard) = LogCapture::start(Level::INFO);
+        let incident = async {
+            for backend in &fleet.backends {
+                backend.network.disconnect();
+            }
+            if rng.bool() {
+                fleet.gateway.network.disconnect();
+            }
+            sleep(SESSION.mul_f64(2.0 + 4.0 * rng.f64())).await;
+            fleet.gateway.network.reconnect();
+            ok(plain.cache().wait_live()).await;
+            assert!(synced(&plain).await.is_empty());
+            ok(delayed.cache().sync()).await;
+            assert!(delayed.cache().instances().is_empty());
+            for backend in &fleet.backends {
+                sleep(SESSION.mul_f64(rng.f64())).await;
+                backend.network.reconnect();
+            }
+            for registration in fleet.registrations.values() {
+                ok(registration.wait_created()).await;
+            }
+            assert_eq!(synced(&plain).await, IDS);
+            // The old removals must not affect the new registrations.
+            sleep(DELAY + SECOND).await;
+        };
+        let check = async {
+            loop {
+                assert_eq!(offered(&delayed).await, IDS);
+                sleep(SECOND / 4).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = incident => {}
+            () = check => {}
+        }
+        assert_eq!(log.lines_with(RESTORED).len(), IDS.len(), "{}", log.text());
+    });
+}
+
+#[test]
+fn every_call_gets_an_instance_under_random_faults_with_removal_delay() {
+    run_seeded(seeds(), async |seed| {
+        let mut fleet = Fleet::start(seed).await;
+        let provider = fleet.gateway.provider(DELAY).await;
+        let networks = fleet.networks();
+        let mut rng = Rng::with_seed(seed);
+        let calls = call_forever(&provider, rng.fork(), 0.05);
+        let incident = async {
+            for _ in 0..FAULTS {
+                let fault = faults::inject(&mut rng, &mut fleet.ensemble, &networks, SESSION).await;
+                println!("{fault}");
+                if rng.u8(..4) == 0 {
+                    println!("FAULT disconnect every client");
+                    networks.iter().for_each(Network::disconnect);
+                }
+                sleep(SESSION.mul_f64(2.0 * rng.f64())).await;
+            }
+            faults::clear(&mut fleet.ensemble, &networks).await;
+            sleep(SESSION * 10).await;
+        };
+        tokio::select! {
+            biased;
+            () = incident => {}
+            () = calls => {}
+        }
+        sleep(MARK_DURATION).await;
+        assert_eq!(synced(&provider).await, IDS);
+        assert_eq!(provider.cache().instances().len(), IDS.len());
+    });
+}
+
+#[test]
+fn removal_delay_counts_from_the_removal_without_any_pick() {
+    run_seeded([testkit::seed()], async |seed| {
+        let mut fleet = Fleet::start(seed).await;
+        let provider = fleet.gateway.provider(SESSION).await;
+        fleet.unregister("ben").await;
+        let end = Instant::now() + SESSION;
+        sleep_until(end - SECOND).await;
+        assert_eq!(offered(&provider).await, IDS);
+        sleep_until(end + SECOND).await;
+        assert_eq!(offered(&provider).await, ["ada", "cleo"]);
+    });
+}
+
+#[test]
+fn delayed_instance_is_skipped_if_it_was_disabled_replaced_or_marked() {
+    run_seeded([testkit::seed()], async |seed| {
+        let mut fleet = Fleet::start(seed).await;
+        let provider = fleet.gateway.provider(DELAY).await;
+
+        let disabled = ServiceInstance::builder("web").id("ada").disabled();
+        ok(fleet.registrations["ada"].update(disabled.build())).await;
+        sleep(SESSION).await;
+        for id in IDS {
+            fleet.unregister(id).await;
+        }
+        assert_eq!(synced(&provider).await, ["ben", "cleo"]);
+
+        let ben = fleet.gateway.register(instance("ben", 2)).await;
+        assert_eq!(synced(&provider).await, ["ben", "cleo"]);
+        assert_eq!(ok(provider.instances()).await[0].port, Some(2));
+
+        mark_down(&provider, "cleo").await;
+        assert_eq!(offered(&provider).await, ["ben"]);
+        // Among marked instances, a registered one is the better guess.
+        mark_down(&provider, "ben").await;
+        assert_eq!(offered(&provider).await, ["ben"]);
+        ok(ben.unregister()).await;
+        assert_eq!(synced(&provider).await, ["ben", "cleo"]);
+    });
+}
+
+#[test]
+fn provider_has_a_task_only_with_removal_delay_and_stops_it_when_dropped() {
+    run_seeded([testkit::seed()], async |seed| {
+        let fleet = Fleet::start(seed).await;
+        let settled_tasks = async || {
+            sleep(SESSION).await;
+            tokio::runtime::Handle::current()
+                .metrics()
+                .num_alive_tasks()
+        };
+        // The first cache may start tasks that belong to the client.
+        drop(fleet.gateway.provider(Duration::ZERO).await);
+        let idle = settled_tasks().await;
+        let plain = fleet.gateway.provider(Duration::ZERO).await;
+        let with_plain = settled_tasks().await;
+        drop(plain);
+        let delayed = fleet.gateway.provider(DELAY).await;
+        drop(delayed.clone());
+        assert_eq!(settled_tasks().await, with_plain + 1);
+        drop(delayed);
+        assert_eq!(settled_tasks().await, idle);
+    });
+}
+
+#[test]
+fn pending_and_new_updates_fail_after_takeover_and_their_data_is_used_later() {
+    run_seeded([testkit::seed()], async |seed| {
+        let fleet = Fleet::start(seed).await;
+        let old = &fleet.registrations["ada"];
+        let network = &fleet.backends[0].network;
+
+        network.disconnect();
+        let take_over = async {
+            let successor = fleet.gateway.register(instance("ada", 2)).await;
+            network.reconnect();
+            successor
+        };
+        let (error, successor) =
+            tokio::join!(biased; fails(old.update(instance("ada", 3))), take_over);
+        assert!(matches!(error.kind(), ErrorKind::TakenOver), "{error}");
+        assert_eq!(error.outcome(), Outcome::Unknown);
+
+        // The error does not depend on the connection.
+        network.disconnect();
+        sleep(SESSION * 2).await;
+        assert_eq!(old.state(), NodeState::TakenOver);
+        let error = fails(old.update(instance("ada", 4))).await;
+        assert!(matches!(error.kind(), ErrorKind::TakenOver), "{error}");
+        assert_eq!(error.outcome(), Outcome::NotDone);
+        network.reconnect();
+
+        let provider = fleet.gateway.provider(Duration::ZERO).await;
+        assert_eq!(ok(provider.instances()).await[0].port, Some(2));
+        ok(successor.unregister()).await;
+        ok(old.wait_created()).await;
+        ok(provider.cache().sync()).await;
+        assert_eq!(ok(provider.instances()).await[0].port, Some(4));
+        ok(old.update(instance("ada", 5))).await;
+    });
+}
