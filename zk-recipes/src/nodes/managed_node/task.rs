@@ -84,8 +84,8 @@ struct NodeTask {
     /// The czxid of our node; `None` if it does not exist or its create is still in flight.
     czxid: Option<Zxid>,
     ownership: Ownership,
-    /// The last session in which the node was known to exist.
-    confirmed_session: Option<SessionId>,
+    /// The session and czxid with which the node was last known to exist.
+    confirmed: Option<(SessionId, Zxid)>,
     /// The node's czxid and the data generation at the time of the last write.
     written: Option<(Zxid, u64)>,
     /// This client's last confirmed write to the node.
@@ -138,7 +138,7 @@ impl ManagedNode {
             create_first: matches!(kind, NodeKind::Ephemeral | NodeKind::Ttl(_)),
             czxid: None,
             ownership: Ownership::new(take_over),
-            confirmed_session: None,
+            confirmed: None,
             written: None,
             last_write: None,
             unconfirmed: None,
@@ -292,7 +292,7 @@ impl NodeTask {
         let action = self.ownership.decide(self.kind, session, found.as_ref());
         match (action, found) {
             (Action::Keep, Some(stat)) => {
-                self.confirm(session);
+                self.confirm(session, stat.czxid);
                 if self.czxid.replace(stat.czxid) != Some(stat.czxid) {
                     self.last_touch = None;
                 }
@@ -304,10 +304,13 @@ impl NodeTask {
             }
             (Action::Replace, Some(stat)) => self.replace(&client, session, stat.version).await,
             (Action::Yield, _) => {
-                tracing::warn!(
-                    path = %self.path,
-                    "another session has a node at the path; waiting for it to be deleted"
-                );
+                // The watch also fires when the other client updates its node.
+                if !matches!(*self.status.borrow(), TaskStatus::TakenOver) {
+                    tracing::warn!(
+                        path = %self.path,
+                        "another session has a node at the path; waiting for it to be deleted"
+                    );
+                }
                 self.publish(TaskStatus::TakenOver);
                 changed.await;
                 Ok(())
@@ -397,23 +400,27 @@ impl NodeTask {
         Ok(())
     }
 
-    /// Records that the node exists in `session`.
-    fn confirm(&mut self, session: SessionId) {
+    /// Records that the node exists in `session`, and logs if an ephemeral node was restored.
+    fn confirm(&mut self, session: SessionId, czxid: Zxid) {
         self.ownership.confirm(session);
-        let previous = self.confirmed_session.replace(session);
-        if self.kind == NodeKind::Ephemeral && previous.is_some_and(|old| old != session) {
-            tracing::info!(
-                path = %self.path,
-                session_id = %session,
-                "restored an ephemeral node in a new session"
-            );
+        let Some((old_session, old_czxid)) = self.confirmed.replace((session, czxid)) else {
+            return;
+        };
+        if self.kind != NodeKind::Ephemeral || old_czxid == czxid {
+            return;
         }
+        let message = if old_session == session {
+            "restored an ephemeral node that had been deleted or replaced"
+        } else {
+            "restored an ephemeral node in a new session"
+        };
+        tracing::info!(path = %self.path, session_id = %session, "{message}");
     }
 
     fn on_created(&mut self, session: SessionId, czxid: Zxid, desired: Desired) {
         // Record ownership now. If another client takes the path before our next read, we must
         // yield to it instead of replacing its node.
-        self.confirm(session);
+        self.confirm(session, czxid);
         self.written = Some((czxid, desired.generation));
         self.last_data = desired.data;
         self.czxid = Some(czxid);
@@ -440,7 +447,14 @@ impl NodeTask {
                 self.unconfirmed.take_if(|_| has_known_outcome(&result));
                 let result = match result {
                     // The node was replaced by one with the same version.
-                    Ok(stat) if stat.czxid != czxid => return Ok(()),
+                    Ok(stat) if stat.czxid != czxid => {
+                        tracing::warn!(
+                            path = %self.path,
+                            "overwrote the data of a node that had just replaced ours; its owner \
+                             must write its data again"
+                        );
+                        return Ok(());
+                    }
                     Ok(stat) => {
                         version = stat.version;
                         self.last_write = Some(Write::from(&stat));

@@ -29,6 +29,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const MARKED: &str = "marked a service instance as down";
 const IGNORING: &str = "ignoring the marks";
 const NOT_IGNORING: &str = "no longer ignoring";
+const TAKEN_OVER: &str = "another session has a node at the path";
 const RESTORED: &str = "restored an ephemeral node in a new session";
 
 /// A process with its own connection to the ensemble.
@@ -365,6 +366,7 @@ fn pending_and_new_updates_fail_after_takeover_and_their_data_is_used_later() {
         let fleet = Fleet::start(seed).await;
         let old = &fleet.registrations["ada"];
         let network = &fleet.backends[0].network;
+        let (log, _guard) = LogCapture::start(Level::INFO);
 
         network.disconnect();
         let take_over = async {
@@ -376,6 +378,10 @@ fn pending_and_new_updates_fail_after_takeover_and_their_data_is_used_later() {
             tokio::join!(biased; fails(old.update(instance("ada", 3))), take_over);
         assert!(matches!(error.kind(), ErrorKind::TakenOver), "{error}");
         assert_eq!(error.outcome(), Outcome::Unknown);
+
+        ok(successor.update(instance("ada", 2))).await;
+        sleep(SECOND).await;
+        assert_eq!(log.lines_with(TAKEN_OVER).len(), 1, "{}", log.text());
 
         // The error does not depend on the connection.
         network.disconnect();
@@ -393,5 +399,6 @@ fn pending_and_new_updates_fail_after_takeover_and_their_data_is_used_later() {
         ok(provider.cache().sync()).await;
         assert_eq!(ok(provider.instances()).await[0].port, Some(4));
         ok(old.update(instance("ada", 5))).await;
+        assert_eq!(log.lines_with(RESTORED).len(), 1, "{}", log.text());
     });
 }
