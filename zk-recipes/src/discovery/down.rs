@@ -3,6 +3,7 @@
 //! This module performs no I/O and reads no clock. The caller passes in the current time.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -86,9 +87,8 @@ impl DownInstances {
         (id, registered_ms): (&str, i64),
         now: Instant,
     ) -> Option<Mark> {
+        self.prune(now);
         let timeout = self.policy.timeout;
-        self.windows
-            .retain(|_, window| window.is_active(timeout, now));
         let window = self
             .windows
             .entry((id.to_owned(), registered_ms))
@@ -113,20 +113,27 @@ impl DownInstances {
     /// Resets the error count of an instance that is not marked as down.
     ///
     /// A mark stays, because the successful call may have started before the errors.
-    pub(super) fn record_success(&mut self, key: (&str, i64)) {
-        self.windows.retain(|(id, registered_ms), window| {
-            window.is_marked || (&**id, *registered_ms) != key
-        });
+    pub(super) fn record_success(&mut self, (id, registered_ms): (&str, i64)) {
+        if let Entry::Occupied(window) = self.windows.entry((id.to_owned(), registered_ms))
+            && !window.get().is_marked
+        {
+            window.remove();
+        }
     }
 
     /// Returns the id and registration time of each instance that is down at time `now`, in
     /// sorted order.
-    pub(super) fn down_at(&self, now: Instant) -> Vec<(&str, i64)> {
-        let is_down =
-            |window: &ErrorWindow| window.is_marked && window.is_active(self.policy.timeout, now);
-        let down = self.windows.iter().filter(|(_, window)| is_down(window));
+    pub(super) fn down_at(&mut self, now: Instant) -> Vec<(&str, i64)> {
+        self.prune(now);
+        let down = self.windows.iter().filter(|(_, window)| window.is_marked);
         down.map(|((id, registered_ms), _)| (&**id, *registered_ms))
             .collect()
+    }
+
+    fn prune(&mut self, now: Instant) {
+        let timeout = self.policy.timeout;
+        self.windows
+            .retain(|_, window| window.is_active(timeout, now));
     }
 }
 
@@ -184,6 +191,8 @@ mod tests {
         assert_eq!(down.record_error(ada, at(39)), None);
         assert_eq!(down.down_at(at(39)), [ada]);
         assert!(down.down_at(at(40)).is_empty());
+        // Expired marks must not slow down later picks.
+        assert!(down.windows.is_empty());
     }
 
     #[test]

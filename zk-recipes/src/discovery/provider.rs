@@ -287,6 +287,8 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProvider<T> {
                 instances,
                 "every instance of the service is marked as down; ignoring the marks"
             );
+        } else if instances == 0 {
+            tracing::warn!(%path, "no longer ignoring the down marks, because no instance is left");
         } else {
             tracing::info!(%path, instances, "no longer ignoring the down marks of the service");
         }
@@ -308,7 +310,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProvider<T> {
                 id = instance.id,
                 address = instance.authority().or_else(|| instance.ssl_authority()),
                 errors = mark.errors,
-                duration = ?mark.duration,
+                expires_in = format_args!("{:.1?}", mark.duration),
                 "marked a service instance as down after consecutive errors"
             );
         }

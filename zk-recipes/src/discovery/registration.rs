@@ -90,8 +90,8 @@ impl<T: Serialize> ServiceRegistration<T> {
     ///
     /// # Cancellation
     ///
-    /// If the future is dropped, the data is still written. A failure is then reported as a
-    /// [background error](zk_client::Client::background_errors).
+    /// If the future is dropped after its first poll, the data is still written. A failure is then
+    /// reported as a [background error](zk_client::Client::background_errors).
     #[doc(alias = "updateService")]
     pub fn update(&self, instance: ServiceInstance<T>) -> Operation<'_, ()> {
         match self.serialize_update(instance) {
