@@ -480,6 +480,11 @@ impl<S: ReplyTo> SessionCore<S> {
         self.in_flight() + outstanding > 1
     }
 
+    /// Returns true if the handshake of the current connection is complete.
+    pub(crate) fn is_connected(&self) -> bool {
+        matches!(self.phase, Phase::Connected { .. })
+    }
+
     pub(crate) fn is_terminated(&self) -> bool {
         matches!(self.phase, Phase::Terminated)
     }

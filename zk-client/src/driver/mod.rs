@@ -232,7 +232,9 @@ impl Driver {
         self.handle(Input::ShuttingDown);
         self.close_and_drain_requests();
         self.handle(Input::Close);
+        // During a handshake, there is no close request to send.
         if let Connection::Open(stream) = std::mem::replace(&mut self.connection, Connection::None)
+            && self.core.is_connected()
         {
             // The `closeSession` request is always outstanding, so check whether there are others.
             let replies_outstanding = self.core.has_multiple_outstanding();

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use testkit::log::{Level, LogCapture};
+use testkit::proxy::Proxy;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc::{self, error::SendError};
 use zk_client::{Client, ClientBuilder};
@@ -10,6 +11,8 @@ use zk_recipes::partitions::Partitioner;
 use zk_recipes::queues::QueueSharder;
 use zk_recipes::{DistributedQueue, InterProcessMutex, LeaderLatch};
 use zk_server_lite::{ZkEnsemble, ZkServer, run_seeded};
+
+use crate::support::wait_for;
 
 const LOST_DATA: &str = "is new or has lost data";
 /// The runtime drops its tasks in an order that varies.
@@ -155,4 +158,28 @@ fn client_warns_if_its_session_outlives_it_on_a_stopped_server() {
     drop(runtime);
     let warnings = log.lines_with("failed to close the session");
     assert_eq!(warnings.len(), 1, "{}", log.text());
+}
+
+/// A client can reach a member of an ensemble that is being dropped. It has no connection on which
+/// to close its session, so it must neither report a failed close nor a sent one.
+#[test]
+fn client_sends_no_close_during_a_handshake_at_runtime_shutdown() {
+    let (log, _subscriber) = LogCapture::start(Level::DEBUG);
+    let server = ZkServer::start_blocking().unwrap();
+    let proxy_runtime = Runtime::new().unwrap();
+    let proxy = proxy_runtime.block_on(async { Proxy::start(server.addr().unwrap()) });
+    let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+    let _client = runtime.block_on(async {
+        let client = Client::connect(proxy.addr().to_string()).await.unwrap();
+        proxy.blackhole(true);
+        proxy.disconnect_all();
+        wait_for("the client reconnects", || proxy.accepted() == 2).await;
+        client
+    });
+
+    // The runtime is idle, so the client does not notice.
+    proxy.reset_all();
+    proxy_runtime.block_on(wait_for("the reset is sent", || proxy.open() == 0));
+    drop(runtime);
+    assert_eq!(log.lines_with("driver::shutdown"), [""; 0]);
 }
