@@ -11,10 +11,13 @@ use crate::sync::Mutex;
 pub(crate) type BoxError = Box<dyn Error + Send + Sync>;
 
 /// A job that a recipe calls many times, each time on a new clone.
+///
+/// Its error is dropped at once, and only the message is kept. The error may own a guard, as the
+/// error of a channel's `send` does, and would then keep the lock for as long as it is stored.
 pub(crate) struct Job<A>(Arc<Mutex<StartJob<A>>>);
 
 type StartJob<A> = Box<dyn FnMut(A) -> JobFuture + Send>;
-type JobFuture = BoxFuture<'static, Result<(), JobFailure>>;
+type JobFuture = BoxFuture<'static, Result<(), String>>;
 
 impl<A: Send + 'static> Job<A> {
     pub(crate) fn new<F, E>(job: impl FnOnce(A) -> F + Clone + Send + 'static) -> Self
@@ -24,7 +27,7 @@ impl<A: Send + 'static> Job<A> {
     {
         Self(Arc::new(Mutex::new(Box::new(move |argument| {
             let job = job.clone();
-            Box::pin(async { job(argument).await.map_err(JobFailure::new) })
+            Box::pin(async { job(argument).await.map_err(describe) })
         }))))
     }
 
@@ -37,43 +40,6 @@ impl<A: Send + 'static> Job<A> {
 impl<A> Clone for Job<A> {
     fn clone(&self) -> Self {
         Self(Arc::clone(&self.0))
-    }
-}
-
-/// The reason why a job failed.
-#[derive(Debug, thiserror::Error)]
-#[error("{message}")]
-pub(crate) struct JobFailure {
-    /// Includes the error's chain of causes.
-    pub(crate) message: String,
-    /// The error that the job returned, if it returned one.
-    pub(crate) error: Option<Arc<dyn Error + Send + Sync>>,
-}
-
-impl JobFailure {
-    /// Keeps the error of a job. A `JobFailure` passes through unchanged, because a recipe can run
-    /// the user's job inside its own.
-    pub(crate) fn new(error: impl Into<BoxError>) -> Self {
-        Self::from_boxed(error.into())
-    }
-
-    fn from_boxed(error: BoxError) -> Self {
-        match error.downcast::<Self>() {
-            Ok(failure) => *failure,
-            Err(error) => Self {
-                message: describe_chain(&*error),
-                error: Some(error.into()),
-            },
-        }
-    }
-
-    /// Creates the failure of a job that did not return an error.
-    #[cfg(any(feature = "jobs", feature = "partitions"))]
-    pub(crate) fn from_message(message: impl Into<String>) -> Self {
-        Self {
-            message: message.into(),
-            error: None,
-        }
     }
 }
 

@@ -12,8 +12,7 @@ pub enum ElectionError {
     /// The latch was closed, or the selector was shut down. The client may still be open.
     #[error("this participant was closed and has left the election; start a new one to rejoin")]
     Closed,
-    /// A [`LeaderSelector`](crate::LeaderSelector) job returned an error, which
-    /// [`job_error`](crate::Error::job_error) returns.
+    /// A [`LeaderSelector`](crate::LeaderSelector) job returned an error.
     #[error("the job failed: {message}")]
     #[non_exhaustive]
     JobFailed {

@@ -9,8 +9,7 @@ use jiff::Timestamp;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum JobError {
-    /// The job returned an error or panicked. [`job_error`](crate::Error::job_error) returns the
-    /// error.
+    /// The job returned an error or panicked.
     #[non_exhaustive]
     Failed {
         /// The scheduled time of the period.

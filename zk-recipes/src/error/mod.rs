@@ -71,8 +71,6 @@ pub struct Error {
     loss_detail: Option<Arc<str>>,
     /// A recovery hint to display instead of the default hint, "acquire it again".
     hint: Option<&'static str>,
-    /// The error that the user's job returned.
-    job_error: Option<Arc<dyn std::error::Error + Send + Sync>>,
 }
 
 /// Uses the `Display` format, so that the message is readable when the error is unwrapped or
@@ -225,7 +223,6 @@ impl Error {
             outcome,
             loss_detail: None,
             hint: None,
-            job_error: None,
         }
     }
 
@@ -243,14 +240,6 @@ impl Error {
     /// A loss advises to "acquire it again" by default, which does not apply to a queue item.
     pub(crate) fn with_hint(mut self, hint: &'static str) -> Self {
         self.hint = Some(hint);
-        self
-    }
-
-    pub(crate) fn with_job_error(
-        mut self,
-        job_error: Option<Arc<dyn std::error::Error + Send + Sync>>,
-    ) -> Self {
-        self.job_error = job_error;
         self
     }
 
@@ -312,40 +301,6 @@ impl Error {
             ErrorKind::Request(error) => Some(error),
             _ => None,
         }
-    }
-
-    /// Returns the error that the user's job returned, so that it can be downcast.
-    ///
-    /// This covers the job of a [spawned](crate::LeaderSelector::spawn) or requeuing selector, a
-    /// scheduled job and a partition's task. It is `None` if the job panicked, and for every other
-    /// error.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let server = zk_server_lite::ZkServer::start().await?;
-    /// # let client = zk_client::Client::connect(server.connect_string()).await?;
-    /// use std::io;
-    /// use zk_recipes::LeaderSelector;
-    ///
-    /// let selector = LeaderSelector::new(&client, "/app/leader")?;
-    /// let handle = selector.spawn(async |_| Err(io::Error::from(io::ErrorKind::StorageFull)));
-    /// let error = handle.stopped().await.unwrap_err();
-    /// let cause = error.job_error().and_then(|cause| cause.downcast_ref::<io::Error>());
-    /// assert_eq!(cause.map(io::Error::kind), Some(io::ErrorKind::StorageFull));
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// The job's error was converted with `Into<Box<dyn Error>>`, which hides the type inside an
-    /// `anyhow::Error`. A job that uses anyhow should return
-    /// `error.reallocate_into_boxed_dyn_error_without_backtrace()`. If it adds context, search the
-    /// [`source`](std::error::Error::source) chain for the type.
-    ///
-    /// Do not return an error that owns a [`Guard`](crate::Guard). The guard would keep its lock
-    /// for as long as the error exists, which includes the time that it spends in a selector's
-    /// handle or unread in a stream of [background errors](Client::background_errors).
-    pub fn job_error(&self) -> Option<&(dyn std::error::Error + Send + Sync + 'static)> {
-        self.job_error.as_deref()
     }
 
     /// Returns the ZooKeeper error code if the server rejected a request.
@@ -631,8 +586,8 @@ impl fmt::Display for Error {
     }
 }
 
-/// The message includes every cause, so there is no source. Use [`kind`](Error::kind),
-/// [`client_error`](Error::client_error) and [`job_error`](Error::job_error) to inspect them.
+/// The message includes every cause, so there is no source. Use [`kind`](Error::kind) and
+/// [`client_error`](Error::client_error) to inspect them.
 impl std::error::Error for Error {}
 
 #[cfg(test)]

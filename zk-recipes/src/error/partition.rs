@@ -6,7 +6,6 @@
 #[non_exhaustive]
 pub enum PartitionError {
     /// A task returned an error, panicked, or returned before it was canceled.
-    /// [`job_error`](crate::Error::job_error) returns the error.
     #[error("the task failed: {message}")]
     #[non_exhaustive]
     TaskFailed {

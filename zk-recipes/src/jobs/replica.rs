@@ -25,7 +25,7 @@ use super::status::{JobStatus, RunOutcome, Skip};
 use crate::cache::CuratorCache;
 use crate::error::{Error, ErrorKind, JobError};
 use crate::guard::{Guard, LossReason};
-use crate::job::{Job, JobFailure, shorten};
+use crate::job::{Job, shorten};
 use crate::locks::InterProcessMutex;
 use crate::nodes::PersistentNode;
 use crate::session::backoff::Backoff;
@@ -453,7 +453,7 @@ impl Replica {
                 task.await
             }
         };
-        let failure = match result {
+        let message = match result {
             Ok(Ok(())) => {
                 activity.finish("succeeded");
                 return RunOutcome::Succeeded;
@@ -466,22 +466,18 @@ impl Replica {
             }
             Err(error) => match error.kind() {
                 ErrorKind::TaskAborted => return RunOutcome::Interrupted,
-                ErrorKind::TaskPanicked(message) => {
-                    JobFailure::from_message(format!("panicked: {message}"))
-                }
+                ErrorKind::TaskPanicked(message) => format!("panicked: {message}"),
                 _ => return self.interrupted(error),
             },
-            Ok(Err(failure)) if self.shutdown.is_cancelled() => {
-                tracing::info!(%path, error = failure.message, "job stopped for a shutdown");
+            Ok(Err(message)) if self.shutdown.is_cancelled() => {
+                tracing::info!(%path, error = message, "job stopped for a shutdown");
                 return RunOutcome::Interrupted;
             }
-            Ok(Err(failure)) => failure,
+            Ok(Err(message)) => message,
         };
-        let message = failure.message;
         activity.finish("failed");
         let outcome = RunOutcome::Failed(shorten(&message, MAX_MESSAGE_CHARS));
         let error = self.error(ErrorKind::Job(JobError::Failed { scheduled, message }));
-        let error = error.with_job_error(failure.error);
         self.report("job failed", error.with_outcome(Outcome::Unknown));
         outcome
     }

@@ -38,7 +38,7 @@ use crate::contender::wait_queue::{QueueOptions, WaitQueue};
 use crate::error::{ElectionError, Error, ErrorKind, LossReason};
 use crate::guard::supervisor::Supervised;
 use crate::guard::{FencingToken, Guard};
-use crate::job::{Job, JobFailure};
+use crate::job::{Job, describe};
 use crate::operation::{RELEASE_WAIT, SHUTDOWN_TIMEOUT};
 use crate::session::{WaitTimeout, backoff};
 use crate::stream::Changes;
@@ -354,7 +354,7 @@ impl LeaderSelector {
         let task = async move {
             let error = match run.terms(move |term| job.call(term)).await {
                 Ok(Ok(())) => return Ok(run.unreleased.take()),
-                Ok(Err(failure)) => selector.job_failed(failure),
+                Ok(Err(message)) => selector.job_failed(message),
                 Err(error) => error,
             };
             match error.kind() {
@@ -507,11 +507,8 @@ impl LeaderSelector {
         }
     }
 
-    fn job_failed(&self, failure: JobFailure) -> Error {
-        let JobFailure { message, error } = failure;
-        self.candidate
-            .error(ElectionError::JobFailed { message })
-            .with_job_error(error)
+    fn job_failed(&self, message: String) -> Error {
+        self.candidate.error(ElectionError::JobFailed { message })
     }
 
     fn report(&self, context: &'static str, error: Error) {
@@ -607,7 +604,7 @@ impl Run {
                 self.finish(term).await;
                 return result.map_err(|error| self.stop_error(error));
             }
-            let result = result.map(|result| result.map(drop).map_err(JobFailure::new));
+            let result = result.map(|result| result.map(drop).map_err(describe));
             self.requeue(term, result).await;
         }
     }
@@ -665,10 +662,10 @@ impl Run {
     fn requeue(
         &mut self,
         term: EndedTerm,
-        result: Result<Result<(), JobFailure>, Error>,
+        result: Result<Result<(), String>, Error>,
     ) -> BoxFuture<'_, ()> {
         let failure = match result {
-            Ok(Err(failure)) => Some(self.selector.job_failed(failure)),
+            Ok(Err(message)) => Some(self.selector.job_failed(message)),
             // The job panicked.
             Err(error) if is_job_failure(&error) => Some(error),
             // The job succeeded or was stopped.

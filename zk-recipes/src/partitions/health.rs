@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::job::{JobFailure, panic_message, shorten};
+use crate::job::{panic_message, shorten};
 use crate::sync::Mutex;
 
 /// A partition is failing after this many failures in a row.
@@ -61,9 +61,9 @@ impl Health {
     /// Runs `task`, and records an error or panic that comes before its `cancellation`.
     pub(super) async fn observe(
         &self,
-        task: impl Future<Output = Result<(), JobFailure>>,
+        task: impl Future<Output = Result<(), String>>,
         cancellation: &CancellationToken,
-    ) -> Result<(), JobFailure> {
+    ) -> Result<(), String> {
         let mut task = pin!(task);
         let started = Instant::now();
         let mut task = std::future::poll_fn(|cx| {
@@ -71,7 +71,7 @@ impl Health {
             match &poll {
                 Ok(Poll::Pending | Poll::Ready(Ok(()))) => {}
                 _ if cancellation.is_cancelled() => {}
-                Ok(Poll::Ready(Err(failure))) => self.record(&failure.message, started.elapsed()),
+                Ok(Poll::Ready(Err(message))) => self.record(message, started.elapsed()),
                 Err(panic) => self.record(panic_message(&**panic), started.elapsed()),
             }
             poll.unwrap_or_else(|panic| resume_unwind(panic))

@@ -26,7 +26,7 @@ use super::partition::Partition;
 use crate::cache::{CacheChange, CuratorCache};
 use crate::error::{ElectionError, Error, ErrorKind, PartitionError};
 use crate::guard::LossReason;
-use crate::job::{BoxError, Job, JobFailure};
+use crate::job::{BoxError, Job};
 use crate::leader::job::is_job_failure;
 use crate::leader::wording::Wording;
 use crate::leader::{LeaderSelector, LeaderSelectorHandle, LeaderState, LeaderTerm};
@@ -394,7 +394,7 @@ impl Member {
         health: Arc<Health>,
         term: LeaderTerm,
         task: Job<Partition>,
-    ) -> Result<(), JobFailure> {
+    ) -> Result<(), String> {
         let cancellation = term.cancellation_token();
         let Some(guard) = term.guard().filter(|_| !cancellation.is_cancelled()) else {
             return Ok(());
@@ -417,16 +417,11 @@ impl Member {
             if cancellation.is_cancelled() {
                 return Ok(());
             }
-            Err(JobFailure::from_message(
-                "the task returned before it was canceled",
-            ))
+            Err("the task returned before it was canceled".to_owned())
         };
         let result = health.observe(task, cancellation).await;
         activity.finish(if result.is_ok() { "released" } else { "failed" });
-        result.map_err(|failure| JobFailure {
-            message: format!("partition {name:?}: {}", failure.message),
-            error: failure.error,
-        })
+        result.map_err(|message| format!("partition {name:?}: {message}"))
     }
 }
 
