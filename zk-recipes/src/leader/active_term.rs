@@ -75,7 +75,7 @@ impl Drop for ActiveTerm {
             TermEnd::MayHaveExpired => log.on_abandoned(),
             _ => {}
         }
-        // If a warning has reported the loss, do not also log a release.
+        // If a warning has reported the loss, do not also log the end of the term.
         if log.has_logged_loss() {
             return;
         }

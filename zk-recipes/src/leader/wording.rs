@@ -25,7 +25,7 @@ pub(crate) struct Wording {
 impl Wording {
     pub(crate) const ELECTION: Self = Self {
         role: "leadership",
-        ended: "released leadership",
+        ended: "leadership term ended",
         job: "job",
         closed: "the participant left the election",
         job_failed: "a leader's term failed; rejoining the election after a delay",

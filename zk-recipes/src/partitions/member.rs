@@ -49,7 +49,7 @@ const NO_PARTITIONS: &str = "this member runs no partitions";
 
 const PARTITION: Wording = Wording {
     role: "the partition",
-    ended: "released the partition",
+    ended: "term as the partition's owner ended",
     job: "task",
     closed: "it was reassigned or removed, or the member is shutting down",
     job_failed: "restarting a partition after a delay",
@@ -61,7 +61,7 @@ const PARTITION: Wording = Wording {
 
 const COORDINATOR: Wording = Wording {
     role: "the coordinator role",
-    ended: "gave up the coordinator role",
+    ended: "term as coordinator ended",
     closed: "the member is shutting down",
     job_failed: "failed to assign partitions; retrying after a delay",
     release_failed: "failed to give up the coordinator role; retrying in the background",

@@ -27,7 +27,7 @@ const CLOSING: &str = "INFO closing the client session_id=*";
 const SILENT: &str = "INFO the server is silent; reconnecting to close * server=member-*";
 const GAINED: &str = "INFO gained leadership path=/leader id=\"a\" token=*";
 const LEFT: &str =
-    "INFO released leadership path=/leader * reason=the participant left the election";
+    "INFO leadership term ended path=/leader * reason=the participant left the election";
 
 /// An event, and the patterns of all the lines that it produces. `*` matches any text.
 struct Row {
@@ -123,7 +123,7 @@ const TABLE: &[Row] = table! {
         "INFO zk_guard{path=/lock token=*}: spawn_blocking",
         GAINED,
         "INFO zk_guard{path=/leader token=*}: job",
-        "INFO released leadership * reason=the job completed",
+        "INFO leadership term ended * reason=the job completed",
     ],
     task_outlives_with_lock => [
         "WARN the lock is still held after with_lock has ended path=/lock token=* reason=a task \

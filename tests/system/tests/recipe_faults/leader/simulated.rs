@@ -521,7 +521,11 @@ fn assert_terms_logged(log: &LogCapture, id: &str, reasons: &[&str]) {
         assert!(term[0].contains("gained leadership"), "{term:?}");
         let is_loss = term[1].contains("WARN");
         assert_eq!(term[1].contains("lost leadership"), is_loss, "{term:?}");
-        assert_ne!(term[1].contains("released leadership"), is_loss, "{term:?}");
+        assert_ne!(
+            term[1].contains("leadership term ended"),
+            is_loss,
+            "{term:?}"
+        );
         assert!(term[1].ends_with(&format!("reason={reason}")), "{term:?}");
     }
 }
