@@ -93,7 +93,8 @@ pub enum ExpiryPolicy {
 
 /// A builder for a [`Client`] with custom options, created by [`Client::builder`].
 ///
-/// To take the options from the environment or a file, use `ClientConfig` (feature `config`).
+/// To take the options from the environment or a file, use `ClientConfig` (feature `config`, or
+/// `client-config` in `zk-recipes`).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]

@@ -74,8 +74,8 @@
 //! * `metrics` records lock wait and hold times, leadership and queue deliveries through the
 //!   [`metrics`](https://docs.rs/metrics) crate. The [monitoring guide] lists them.
 //!
-//! Each [feature of the client](zk_client#cargo-features), such as `rustls`, `sasl` or `config`, is
-//! also a feature of this crate.
+//! Each [feature of the client](zk_client#cargo-features), such as `rustls` or `sasl`, is also a
+//! feature of this crate. The client's `config` is called `client-config` here.
 //!
 //! # Leader election in a service
 //!
