@@ -149,7 +149,7 @@ pub use testing::{
     ZkEnsembleBuilder, block_on,
 };
 #[cfg(feature = "test-util")]
-pub use testing::{run_seeded, run_seeded_at};
+pub use testing::{allow_caught_panics, run_seeded, run_seeded_at};
 
 pub use zk_auth::Secret;
 #[doc(no_inline)]

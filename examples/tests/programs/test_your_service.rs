@@ -239,6 +239,9 @@ async fn delayed_item_arrives_after_its_delay() -> Result<(), Box<dyn std::error
 }
 
 fn log_in_virtual_time() -> tracing::subscriber::DefaultGuard {
+    use std::sync::OnceLock;
+
+    use tracing::{Dispatch, subscriber::NoSubscriber};
     use tracing_subscriber::fmt::{format::Writer, time::FormatTime};
 
     struct Elapsed(Instant);
@@ -248,6 +251,11 @@ fn log_in_virtual_time() -> tracing::subscriber::DefaultGuard {
             write!(writer, "{:8.3}", self.0.elapsed().as_secs_f64())
         }
     }
+
+    // While only one subscriber exists, `tracing` lets the first thread that reaches a log statement
+    // decide for all threads whether it is enabled. Other tests would then turn ours off.
+    static SECOND_SUBSCRIBER: OnceLock<Dispatch> = OnceLock::new();
+    SECOND_SUBSCRIBER.get_or_init(|| Dispatch::new(NoSubscriber::new()));
 
     let subscriber = tracing_subscriber::fmt().with_timer(Elapsed(Instant::now()));
     tracing::subscriber::set_default(subscriber.with_test_writer().finish())
@@ -288,7 +296,7 @@ async fn run_fault_schedule(seed: u64) -> Result<(), Box<dyn std::error::Error>>
         network.reconnect();
     }
 
-    // A spawned task's panic or error fails the test only if the task is joined.
+    // A task's error fails the test only if the task is joined.
     if let Some(result) = workers.try_join_next() {
         result??;
     }

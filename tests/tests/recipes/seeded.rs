@@ -9,8 +9,8 @@ use zk_client::{Client, ClientBuilder};
 use zk_recipes::discovery::ServiceInstance;
 use zk_recipes::jobs::{Backlog, Guarantee, JobControl, Schedule, ScheduledJob, Timestamp};
 use zk_recipes::queues::DistributedDelayQueue;
-use zk_recipes::{DistributedQueue, InterProcessMutex};
-use zk_server_lite::{ZkEnsemble, ZkServer, run_seeded};
+use zk_recipes::{DistributedQueue, InterProcessMutex, LeaderSelector};
+use zk_server_lite::{ZkEnsemble, ZkServer, allow_caught_panics, run_seeded};
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -103,11 +103,16 @@ fn failure_prints_its_seed_and_the_variable_replays_it() {
     if let Ok(how) = std::env::var("ZK_TEST_FAILURE") {
         return run_seeded(0..10, async |seed| match (seed, how.as_str()) {
             (3, "panic") => panic!("the cause"),
+            (3, "task") => {
+                tokio::spawn(async { panic!("the cause") });
+                sleep(SECOND).await;
+                Ok(())
+            }
             (3, _) => Err("the cause"),
             _ => Ok(()),
         });
     }
-    for how in ["panic", "error"] {
+    for how in ["panic", "task", "error"] {
         let output = run_failing_test(how, None).unwrap_err();
         assert!(output.contains("the cause"), "{output}");
         assert!(
@@ -119,6 +124,7 @@ fn failure_prints_its_seed_and_the_variable_replays_it() {
             format!("ZK_REPLAY_SEED=3 cargo test -- --exact --include-ignored {FAILING_TEST}\n");
         assert!(output.contains(&command), "{output}");
         assert!(output.contains("--cfg tokio_unstable"), "{output}");
+        assert!(output.contains("`HashMap` or `HashSet`"), "{output}");
     }
     let output = run_failing_test("panic", Some("3")).unwrap_err();
     assert!(!output.contains("running seed 2"), "{output}");
@@ -143,6 +149,93 @@ fn run_failing_test(how: &str, replay_seed: Option<&str>) -> Result<(), String> 
         return Ok(());
     }
     Err(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+async fn failing_job<A>(_argument: A) -> Result<(), zk_recipes::Error> {
+    panic!("two leaders")
+}
+
+#[test]
+#[should_panic(expected = "two leaders")]
+fn panic_in_the_job_of_a_selector_fails_the_test() {
+    run_seeded([1], async |_| {
+        let server = ZkServer::start().await.unwrap();
+        let client = builder(&server).connect().await.unwrap();
+        let selector = LeaderSelector::builder(&client, "/leader").auto_requeue();
+        let _handle = selector.build().unwrap().spawn(failing_job);
+        sleep(MINUTE).await;
+    });
+}
+
+#[test]
+#[should_panic(expected = "two leaders")]
+fn panic_in_the_task_of_a_guard_fails_the_test() {
+    run_seeded([1], async |_| {
+        let server = ZkServer::start().await.unwrap();
+        let client = builder(&server).connect().await.unwrap();
+        let mutex = InterProcessMutex::new(&client, "/lock").unwrap();
+        let guard = mutex.acquire().await.unwrap();
+        drop(guard.spawn(failing_job(())).await);
+    });
+}
+
+#[test]
+#[should_panic(expected = "two leaders")]
+fn panic_in_a_task_ends_a_test_that_would_wait_forever() {
+    run_seeded([1], async |_| {
+        tokio::spawn(failing_job(()));
+        std::future::pending::<()>().await;
+    });
+}
+
+#[test]
+#[should_panic(expected = "two leaders")]
+fn panic_that_is_caught_just_before_the_test_returns_fails_it() {
+    run_seeded([1], async |_| {
+        std::panic::catch_unwind(|| panic!("two leaders")).unwrap_err();
+    });
+}
+
+#[test]
+#[should_panic(expected = "in run 2")]
+fn allowing_caught_panics_lasts_for_one_run() {
+    let mut runs = 0;
+    run_seeded([1, 2], async |_| {
+        runs += 1;
+        if runs == 1 {
+            allow_caught_panics();
+        }
+        let task = tokio::spawn(async move { panic!("in run {runs}") });
+        task.await.unwrap_err();
+    });
+}
+
+#[test]
+#[should_panic(expected = "call it inside the test")]
+fn allowing_caught_panics_outside_a_run_panics() {
+    allow_caught_panics();
+}
+
+#[test]
+fn panics_outside_a_run_do_not_fail_it() {
+    struct PanicOnDrop;
+
+    impl Drop for PanicOnDrop {
+        fn drop(&mut self) {
+            panic!("after the test has returned");
+        }
+    }
+
+    std::panic::catch_unwind(|| panic!("before the test")).unwrap_err();
+    run_seeded([1, 2], async |_| {
+        let other_test = std::thread::spawn(|| panic!("on another thread"));
+        other_test.join().unwrap_err();
+        let value = PanicOnDrop;
+        tokio::spawn(async move {
+            let _value = value;
+            std::future::pending::<()>().await;
+        });
+    });
 }
 
 #[tokio::test]

@@ -9,6 +9,8 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::time::Instant;
 use zk_seed::WallClock;
 
+use super::panics::run_until_panic;
+
 /// The environment variable that replaces a test's seeds.
 const REPLAY_SEED_VAR: &str = "ZK_REPLAY_SEED";
 
@@ -22,9 +24,8 @@ const DEFAULT_START: Duration = Duration::from_secs(1_893_456_000);
 /// seed and the command that replays it. If the environment variable `ZK_REPLAY_SEED` is set, only
 /// that seed runs.
 ///
-/// As with `#[tokio::test]`, a panic in a spawned task does not fail the test by itself. Selectors,
-/// scheduled jobs and partitioners also catch the panics of your work, and report them to
-/// `Client::background_errors`.
+/// Unlike with `#[tokio::test]`, an assertion inside a task or a job also
+/// [fails the test](#panics-in-tasks-and-jobs).
 ///
 /// ```
 /// use std::time::Duration;
@@ -46,6 +47,17 @@ const DEFAULT_START: Duration = Duration::from_secs(1_893_456_000);
 /// session ids and passwords, the order of servers, and backoff delays. It also seeds the thread's
 /// `fastrand` generator. It affects no other thread, and nothing after the function returns.
 ///
+/// # Panics in tasks and jobs
+///
+/// Any panic on the test's thread before `test` returns ends the run and fails it, even if tokio or
+/// a recipe catches the panic. A test that panics on purpose calls
+/// [`allow_caught_panics`](crate::allow_caught_panics) first. A panic on another thread, as in
+/// `spawn_blocking`, counts only if the test checks that work's result.
+///
+/// The first call installs a [panic hook](std::panic::set_hook), which also calls the previous one.
+/// **A later hook disables this check for the whole process**, unless it calls the hook that it
+/// replaces.
+///
 /// # Exact replay
 ///
 /// **Build with `RUSTFLAGS="--cfg tokio_unstable"`.** Tokio picks `select!` branches and wakes
@@ -58,7 +70,8 @@ const DEFAULT_START: Duration = Duration::from_secs(1_893_456_000);
 /// * the servers keep their data in memory, as they do by default;
 /// * nothing runs on another thread, as `spawn_blocking` and `tokio::fs` do;
 /// * your own code takes its random numbers from the seed and its time from tokio or a server's
-///   [`wall_clock`](crate::ZkServer::wall_clock), and does not depend on the order of a `HashMap`.
+///   [`wall_clock`](crate::ZkServer::wall_clock), and does not depend on the order of a `HashMap`
+///   or `HashSet`.
 ///
 /// Two values still differ, and do not affect the run: SASL nonces, and the process id that a member
 /// of a partitioned group publishes. So can the order in which tokio drops the remaining tasks after
@@ -117,8 +130,13 @@ pub fn run_seeded_at<T: Termination>(
     assert!(seeds.peek().is_some(), "a seeded test needs a seed");
     for seed in seeds {
         let run = Run::start(seed, start);
+        let test = run_until_panic(async { test(seed).await });
+        let output = match run.runtime.block_on(test) {
+            Ok(output) => output,
+            Err(panic) => panic!("a task or job of the test {panic}"),
+        };
         // This prints the test's error, if there is one.
-        let status = run.runtime.block_on(async { test(seed).await }).report();
+        let status = output.report();
         assert!(status == ExitCode::SUCCESS, "the test returned an error");
     }
 }
@@ -204,7 +222,7 @@ fn failure_message(seed: u64) -> String {
         Some(test) => format!("cargo test -- --exact --include-ignored {test}"),
     };
     let flags = "RUSTFLAGS=\"--cfg tokio_unstable\"";
-    if cfg!(tokio_unstable) {
+    let replay = if cfg!(tokio_unstable) {
         format!(
             "seed {seed} failed; to replay it, run:\n    \
              {flags} {REPLAY_SEED_VAR}={seed} {command}"
@@ -217,5 +235,8 @@ fn failure_message(seed: u64) -> String {
              seed that fails every time, run:\n    \
              {flags} {command}"
         )
-    }
+    };
+    format!(
+        "{replay}\nA replay needs code that does not depend on the order of a `HashMap` or `HashSet`."
+    )
 }
