@@ -42,7 +42,9 @@ async fn main() -> Result<(), BoxError> {
         shops.spawn(async move {
             let sold = sell_tickets(&client).await?;
             println!("shop {id} sold {sold} tickets");
-            client.close().await?;
+            if let Err(error) = client.close().await {
+                eprintln!("failed to close the session: {error}");
+            }
             Ok::<_, BoxError>(sold)
         });
     }

@@ -42,7 +42,9 @@ async fn main() -> Result<(), BoxError> {
         println!("worker {id} starts");
         workers.spawn(async move {
             let schema = wait_for_schema(&client).await?;
-            client.close().await?;
+            if let Err(error) = client.close().await {
+                eprintln!("failed to close the session: {error}");
+            }
             Ok::<_, BoxError>(schema)
         });
     }

@@ -74,7 +74,9 @@ async fn main() -> Result<(), BoxError> {
         // Let a running job finish, and then release leadership.
         let result = handle.shutdown().await;
         // Even after an error, `close` hands over whatever is left.
-        client.close().await?;
+        if let Err(error) = client.close().await {
+            eprintln!("failed to close the session: {error}");
+        }
         Ok(result?)
     };
     tokio::try_join!(replica(0), replica(1), replica(2))?;
