@@ -165,7 +165,8 @@ impl JobBuilder {
     /// forever. If `policy` gives up, the job moves on to the next period. Failures, timeouts and
     /// [crashes](super::RunOutcome::Crashed) count toward its limit. An
     /// [interrupted](super::RunOutcome::Interrupted) run does not, and is repeated after a second.
-    /// The policy's elapsed time counts from the start of the period's first attempt.
+    /// The policy's elapsed time counts from the start of the period's first attempt. It
+    /// includes downtime and session timeouts, also after a clean shutdown.
     pub fn retry(mut self, policy: impl RetryPolicy + 'static) -> Self {
         self.retry = Some(Arc::new(policy));
         self
