@@ -118,7 +118,9 @@ async fn run() -> Result<bool, BoxError> {
     while let Some(result) = contenders.join_next().await {
         result??;
     }
-    client.close().await?;
+    if let Err(error) = client.close().await {
+        eprintln!("failed to close the session: {error}");
+    }
     let summary = format!("writes were unavailable for at most {longest:.1?}");
     Ok(recorder.report(&summary))
 }
