@@ -110,8 +110,8 @@ async fn partitioner_reports_the_error_of_its_task() {
     assert_disk_full(&error);
 }
 
-/// Returns a job that fails with an error that owns its argument, as `sender.send(run).await?` does,
-/// and a channel that gets a message for each call.
+/// Returns a job that fails with an error that owns its argument, as `sender.send(run).await?`
+/// does, and a channel that gets a message for each call.
 fn failing_send<A: Send>() -> (
     impl FnOnce(A) -> std::future::Ready<Result<(), SendError<A>>> + Clone + Send,
     mpsc::UnboundedReceiver<()>,

@@ -515,7 +515,7 @@ async fn loops_over_ready_methods_let_other_tasks_run() {
 /// Asserts that the log has one line for the start and one for the end of each term of `id`.
 #[track_caller]
 fn assert_terms_logged(log: &LogCapture, id: &str, reasons: &[&str]) {
-    let lines = log.lines_with(&format!("leadership path={PATH} id={id:?}"));
+    let lines = log.lines_with(&format!(" path={PATH} id={id:?} token="));
     assert_eq!(lines.len(), reasons.len() * 2, "{}", log.text());
     for (term, reason) in lines.chunks(2).zip(reasons) {
         assert!(term[0].contains("gained leadership"), "{term:?}");

@@ -95,12 +95,12 @@ async fn task_that_fails_panics_or_returns_is_reported_and_restarted_alone() {
     server.kill_session(&client).await;
     wait_for("a restart", async || owners.starts() == 9).await;
     member.shutdown().await.unwrap();
-    for event in ["gained", "released", "lost"] {
-        assert!(
-            log.text().contains(&format!("{event} the partition")),
-            "{}",
-            log.text()
-        );
+    for event in [
+        "gained the partition",
+        "term as the partition's owner ended",
+        "lost the partition",
+    ] {
+        assert!(log.text().contains(event), "{}", log.text());
     }
     // The capture also records the ends of spans.
     let text = log.text().replace("zk_leadership", "");
