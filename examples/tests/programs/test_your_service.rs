@@ -252,8 +252,8 @@ fn log_in_virtual_time() -> tracing::subscriber::DefaultGuard {
         }
     }
 
-    // While only one subscriber exists, `tracing` lets the first thread that reaches a log statement
-    // decide for all threads whether it is enabled. Other tests would then turn ours off.
+    // While only one subscriber exists, `tracing` lets the first thread that reaches a log
+    // statement decide for all threads whether it is enabled. Other tests would then turn ours off.
     static SECOND_SUBSCRIBER: OnceLock<Dispatch> = OnceLock::new();
     SECOND_SUBSCRIBER.get_or_init(|| Dispatch::new(NoSubscriber::new()));
 

@@ -11,10 +11,11 @@ thread_local! {
     static REPORT: Cell<Option<oneshot::Sender<String>>> = const { Cell::new(None) };
 }
 
-/// Lets the current run of a [seeded test](crate::run_seeded) pass although its tasks or jobs panic.
+/// Allows the tasks and jobs of a [seeded test](crate::run_seeded) to panic.
 ///
-/// Call it inside a test that panics on purpose, before the panic. It lasts until the run ends. A
-/// panic that nothing catches, such as a failed assertion of the test itself, still fails the test.
+/// Call it inside a test that panics on purpose, before the panic. It lasts for the current seed's
+/// run. A panic that nothing catches, such as a failed assertion of the test itself, still fails
+/// the test.
 ///
 /// ```
 /// use zk_server_lite::{allow_caught_panics, run_seeded};

@@ -237,6 +237,7 @@ fn failure_message(seed: u64) -> String {
         )
     };
     format!(
-        "{replay}\nA replay needs code that does not depend on the order of a `HashMap` or `HashSet`."
+        "{replay}\n\
+         A replay needs code that does not depend on the order of a `HashMap` or `HashSet`."
     )
 }
