@@ -203,7 +203,7 @@ fn allowing_caught_panics_lasts_for_one_run() {
     run_seeded([1, 2], async |_| {
         runs += 1;
         if runs == 1 {
-            allow_caught_panics();
+            allow_caught_panics("in run");
         }
         let task = tokio::spawn(async move { panic!("in run {runs}") });
         task.await.unwrap_err();
@@ -213,7 +213,38 @@ fn allowing_caught_panics_lasts_for_one_run() {
 #[test]
 #[should_panic(expected = "call it inside the test")]
 fn allowing_caught_panics_outside_a_run_panics() {
-    allow_caught_panics();
+    allow_caught_panics("on purpose");
+}
+
+#[test]
+#[should_panic(expected = "two leaders")]
+fn allowing_one_panic_keeps_other_assertions_in_force() {
+    run_seeded([1], async |_| {
+        allow_caught_panics("on purpose");
+        for _ in 0..2 {
+            let task = tokio::spawn(async { panic!("failing on purpose") });
+            task.await.unwrap_err();
+        }
+        tokio::spawn(failing_job(())).await.unwrap_err();
+    });
+}
+
+#[test]
+#[should_panic(expected = "two leaders")]
+fn mock_that_checks_itself_on_drop_does_not_hide_the_panic() {
+    struct Mock;
+
+    impl Drop for Mock {
+        fn drop(&mut self) {
+            assert!(std::thread::panicking(), "an expected call is missing");
+        }
+    }
+
+    run_seeded([1], async |_| {
+        let _mock = Mock;
+        tokio::spawn(failing_job(()));
+        sleep(SECOND).await;
+    });
 }
 
 #[test]

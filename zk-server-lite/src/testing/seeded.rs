@@ -9,7 +9,7 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::time::Instant;
 use zk_seed::WallClock;
 
-use super::panics::run_until_panic;
+use super::panics::fail_on_panic;
 
 /// The environment variable that replaces a test's seeds.
 const REPLAY_SEED_VAR: &str = "ZK_REPLAY_SEED";
@@ -50,9 +50,10 @@ const DEFAULT_START: Duration = Duration::from_secs(1_893_456_000);
 /// # Panics in tasks and jobs
 ///
 /// Any panic on the test's thread before `test` returns ends the run and fails it, even if tokio or
-/// a recipe catches the panic. A test that panics on purpose calls
-/// [`allow_caught_panics`](crate::allow_caught_panics) first. A panic on another thread, as in
-/// `spawn_blocking`, counts only if the test checks that work's result.
+/// a recipe catches the panic. A test that panics on purpose first passes the message to
+/// [`allow_caught_panics`](crate::allow_caught_panics). A panic on another thread, as in
+/// `spawn_blocking`, counts only if the test unwraps that work's result. Passing it on with
+/// `resume_unwind` inside a task is not enough, because that bypasses panic hooks.
 ///
 /// The first call installs a [panic hook](std::panic::set_hook), which also calls the previous one.
 /// **A later hook disables this check for the whole process**, unless it calls the hook that it
@@ -130,13 +131,9 @@ pub fn run_seeded_at<T: Termination>(
     assert!(seeds.peek().is_some(), "a seeded test needs a seed");
     for seed in seeds {
         let run = Run::start(seed, start);
-        let test = run_until_panic(async { test(seed).await });
-        let output = match run.runtime.block_on(test) {
-            Ok(output) => output,
-            Err(panic) => panic!("a task or job of the test {panic}"),
-        };
+        let test = fail_on_panic(async { test(seed).await });
         // This prints the test's error, if there is one.
-        let status = output.report();
+        let status = run.runtime.block_on(test).report();
         assert!(status == ExitCode::SUCCESS, "the test returned an error");
     }
 }
