@@ -110,10 +110,12 @@ async fn partitioner_reports_the_error_of_its_task() {
     assert_disk_full(&error);
 }
 
+type FailedSend<A> = std::future::Ready<Result<(), SendError<A>>>;
+
 /// Returns a job that fails with an error that owns its argument, as `sender.send(run).await?`
 /// does, and a channel that gets a message for each call.
 fn failing_send<A: Send>() -> (
-    impl FnOnce(A) -> std::future::Ready<Result<(), SendError<A>>> + Clone + Send,
+    impl FnOnce(A) -> FailedSend<A> + Clone + Send,
     mpsc::UnboundedReceiver<()>,
 ) {
     let (sender, calls) = mpsc::unbounded_channel();
