@@ -187,7 +187,9 @@ async fn fs_r18_increment_succeeds_or_reports_unknown_outcome_after_expiry() {
         let added = ok(adding).await;
         assert_eq!(synced_value(&fixture, &other).await, before + 1);
         match fate {
-            RequestFate::Withheld | RequestFate::Deferred => assert_eq!(added.unwrap(), before + 1),
+            RequestFate::Withheld | RequestFate::Deferred | RequestFate::Late => {
+                assert_eq!(added.unwrap(), before + 1);
+            }
             RequestFate::Delivered => {
                 let error = added.unwrap_err();
                 assert_eq!(outcome(&error), Some(Outcome::Unknown), "{error}");

@@ -93,6 +93,12 @@ pub enum RequestFate {
     /// Until then, reads miss it even after a sync. That is how a committed write looks on an
     /// Apache leader that lags or has been replaced.
     Deferred,
+    /// The connection closes, and the proxy holds the request until
+    /// [`release_late_request`](Proxy::release_late_request).
+    ///
+    /// The client's later writes overtake it. That is how a write looks when a stalled Apache
+    /// follower forwards it, after a handshake that takes the session back.
+    Late,
 }
 
 /// A handle to the proxy. Dropping the last clone closes every connection.
@@ -166,6 +172,8 @@ struct Faults {
     disconnect_after_reply: Option<OpCode>,
     /// The opcode and body of a request whose fate is [`RequestFate::Deferred`].
     deferred: Option<(OpCode, Bytes)>,
+    /// The same for [`RequestFate::Late`], until the request is released.
+    late: Option<(OpCode, Bytes)>,
     stall_at: Vec<OpCode>,
     /// The number of requests that match `stall_at` but pass before the stall.
     stall_after: usize,
@@ -415,6 +423,17 @@ impl Proxy {
     /// next matching request triggers the disconnect.
     pub fn disconnect_at_request(&self, op: OpCode, nth: usize, fate: RequestFate) {
         self.faults().disconnect_at.push((op, nth, fate));
+    }
+
+    /// Applies the [late](RequestFate::Late) request just before the client's next write.
+    ///
+    /// # Panics
+    /// If the proxy holds no such request.
+    #[track_caller]
+    pub fn release_late_request(&self) {
+        let mut faults = self.faults();
+        let request = faults.late.take();
+        faults.deferred = Some(request.expect("the proxy should hold a late request"));
     }
 
     /// Closes the connection as soon as the reply to the next request with opcode `op` has been

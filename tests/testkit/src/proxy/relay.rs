@@ -362,6 +362,10 @@ impl<'a> Connection<'a> {
                 faults.deferred = Some((op, body));
                 return Some(Verdict::Close);
             }
+            Some(RequestFate::Late) => {
+                faults.late = Some((op, body));
+                return Some(Verdict::Close);
+            }
             None => {}
         }
         let control = self.shared.control.borrow();
