@@ -98,6 +98,13 @@ pub trait ClientExt {
     /// [reported](Client::background_errors) and retried with backoff until the session ends.
     fn delete_unique_in_background(&self, path: ZPath<'_>);
 
+    /// Like [`delete_unique_in_background`](Self::delete_unique_in_background), but first waits for
+    /// the session timeout or 30 seconds, whichever is longer.
+    ///
+    /// Use it for a node that keeps a lost write from committing late. Nothing waits for this
+    /// delete, so the node must be ephemeral.
+    fn delete_unique_after_late_writes(&self, path: ZPath<'_>);
+
     /// Waits until the server has accepted or refused the pending background deletes of uniquely
     /// named children of `parent`.
     ///
@@ -111,7 +118,8 @@ pub trait ClientExt {
     fn flush_background_deletes(&self, parent: ZPath<'_>) -> impl Future<Output = ()> + Send;
 
     /// Commits a transaction that changes nothing. Later reads then see every write that had
-    /// returned to any client, and every earlier write of this session.
+    /// returned to any client, and every earlier write of this session. The exception is a write
+    /// that was lost with its connection, which can still commit late on Apache ZooKeeper.
     ///
     /// Unlike a [`sync`](Client::sync), this also holds on Apache ZooKeeper, but every member logs
     /// the transaction. `path` is the node that the caller will read, and only appears in errors.
@@ -234,6 +242,11 @@ impl ClientExt for Client {
         let path = self.view().server_path(path.as_str().into(), false);
         self.delete_queue()
             .push(Job::delete_unique(path.into_owned()));
+    }
+
+    fn delete_unique_after_late_writes(&self, path: ZPath<'_>) {
+        let path = self.view().server_path(path.as_str().into(), false);
+        self.run_after_late_writes(Job::delete_unique(path.into_owned()));
     }
 
     async fn flush_background_deletes(&self, parent: ZPath<'_>) {

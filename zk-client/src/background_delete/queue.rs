@@ -1,10 +1,11 @@
 //! The background delete queue, and the guards that enqueue a job when an operation is abandoned.
 //!
 //! The queue is unbounded because `Drop` cannot wait for capacity. It holds at most one job per
-//! node that this client created, plus one per guaranteed delete.
+//! node that this client created or tried to create, plus one per guaranteed delete.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
 use uuid::Uuid;
@@ -50,12 +51,27 @@ pub(crate) enum Job {
         parent: String,
         /// The UUID in the node's protection prefix.
         id: Uuid,
-        /// If the node is ephemeral, the client's session at the first attempt to create it.
-        session: Option<SessionId>,
+        /// `None` if the node is persistent.
+        ephemeral: Option<EphemeralCreate>,
+    },
+    /// Deletes the ephemeral node of a protected create that committed after a search had missed
+    /// it. See [late writes](super#late-writes).
+    DeleteLate {
+        parent: String,
+        /// The UUID in the node's protection prefix. No other create uses it.
+        id: Uuid,
     },
     /// Creates and deletes a uniquely named node in one transaction. The server never deletes a
     /// container that has not had a child.
     TouchContainer(String),
+}
+
+/// The client's state just before it sent the create of a protected ephemeral node.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct EphemeralCreate {
+    pub(crate) session: SessionId,
+    /// Unless this count has changed, the create was not lost with a connection.
+    pub(crate) loss_count: u64,
 }
 
 impl Job {
@@ -79,7 +95,7 @@ impl Job {
                 identity: None,
                 ..
             } => path.rfind('/').map(|slash| &path[..slash.max(1)]),
-            Self::DeleteProtected { parent, .. } => Some(parent),
+            Self::DeleteProtected { parent, .. } | Self::DeleteLate { parent, .. } => Some(parent),
             _ => None,
         }
     }
@@ -91,6 +107,8 @@ pub(crate) struct PendingJob {
     pub(super) job: Option<Job>,
     /// Present until the server has accepted or refused the delete of one of this client's nodes.
     pub(super) ticket: Option<Ticket>,
+    /// How long to wait before the first attempt.
+    pub(super) delay: Option<Duration>,
 }
 
 impl PendingJob {
@@ -169,6 +187,17 @@ impl DeleteQueue {
         drop(self.queue.send(PendingJob {
             job: Some(job),
             ticket,
+            delay: None,
+        }));
+    }
+
+    /// Like [`push`](Self::push), but the job starts after `delay`, and [`flush`](Self::flush) does
+    /// not wait for it.
+    pub(super) fn push_delayed(&self, job: Job, delay: Duration) {
+        drop(self.queue.send(PendingJob {
+            job: Some(job),
+            ticket: None,
+            delay: Some(delay),
         }));
     }
 

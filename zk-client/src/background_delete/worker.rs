@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use zk_proto::ZPath;
+use uuid::Uuid;
+use zk_proto::{ZPath, ZPathBuf};
 
 use super::queue::{Job, PendingJob, closes_connection, is_retryable};
 use crate::__private::ClientExt as _;
@@ -23,6 +24,10 @@ const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// An attempt holds a strong reference to the client, so without a timeout it could keep the client
 /// alive after all other handles have been dropped.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The minimum time to wait for a [late write](super#late-writes).
+///
+/// A client cannot read `syncLimit`. It is usually 10 s, and short session timeouts are common.
+const MIN_LATE_WRITE_DELAY: Duration = Duration::from_secs(30);
 
 impl Client {
     /// Deletes a node in the background, regardless of its version.
@@ -51,14 +56,21 @@ impl Client {
     pub fn delete_in_background(&self, path: ZPath<'_>) {
         self.delete_node_in_background(path, None, ANY_VERSION);
     }
+
+    /// Runs `job` once the writes that are lost by now can no longer
+    /// [commit late](super#late-writes).
+    pub(crate) fn run_after_late_writes(&self, job: Job) {
+        let delay = self.session_timeout().max(MIN_LATE_WRITE_DELAY);
+        self.delete_queue().push_delayed(job, delay);
+    }
 }
 
 /// Runs the worker until the client is closed or its last handle is dropped.
 ///
 /// While idle, the worker holds only a weak reference so that it does not keep the client alive.
 ///
-/// Jobs start at once. With a limit on concurrency, the application could abandon nodes faster than
-/// the worker deletes them, and a dropped lock would wait behind that backlog.
+/// Jobs never wait for each other. With a limit on concurrency, the application could abandon nodes
+/// faster than the worker deletes them, and a dropped lock would wait behind that backlog.
 pub(crate) async fn run(mut jobs: mpsc::UnboundedReceiver<PendingJob>, client: WeakClient) {
     let mut running = JoinSet::new();
     loop {
@@ -82,6 +94,9 @@ pub(crate) async fn run(mut jobs: mpsc::UnboundedReceiver<PendingJob>, client: W
 
 /// Retries a job until the job succeeds, the job fails permanently, or the client shuts down.
 async fn run_job(mut pending: PendingJob, client: WeakClient) {
+    if let Some(delay) = pending.delay {
+        tokio::time::sleep(delay).await;
+    }
     let backoff = BoundedExponentialBackoff::new(BASE_BACKOFF, MAX_BACKOFF, u32::MAX);
     let mut failures = 0u32;
     let mut refusals = 0u32;
@@ -178,27 +193,36 @@ async fn attempt(client: &Client, job: &Job) -> Result<(), Error> {
         Job::DeleteProtected {
             parent,
             id,
-            session,
+            ephemeral,
         } => {
             // The create may have gone through another server, so this one may not have the node.
             commit_noop(client, parent).await?;
-            let prefix = protected::prefix(*id);
-            if let Some(session) = session.filter(|session| *session == client.session_id()) {
+            let is_missing = match ephemeral {
                 // Listing the parent would make canceling a queue of waiters quadratic.
-                let pinned = client.with_session(session);
-                let prefix = join(parent, &prefix);
-                for path in pinned.ephemerals_with_prefix(&prefix).await? {
-                    client.delete(path).unique_name().quietly().send().await?;
+                Some(create) if create.session == client.session_id() => {
+                    let pinned = client.with_session(create.session);
+                    delete_ephemerals(&pinned, parent, *id).await?.is_empty()
                 }
-                return Ok(());
-            }
-            let children = match client.get_children(parent).send().await {
-                Ok(children) => children.names,
-                Err(error) if error.is_no_node() => return Ok(()),
-                Err(error) => return Err(error),
+                _ => delete_children(client, parent, *id).await? == 0,
             };
-            for name in children.iter().filter(|name| name.starts_with(&prefix)) {
-                client.delete(join(parent, name)).quietly().send().await?;
+            let was_lost = ephemeral.is_some_and(|create| create.loss_count != client.loss_count());
+            if is_missing && was_lost {
+                client.run_after_late_writes(Job::DeleteLate {
+                    parent: parent.clone(),
+                    id: *id,
+                });
+            }
+            Ok(())
+        }
+        Job::DeleteLate { parent, id } => {
+            // The node of an earlier session ends with that session, so it needs no search.
+            commit_noop(client, parent).await?;
+            for path in delete_ephemerals(client, parent, *id).await? {
+                tracing::warn!(
+                    %path,
+                    "deleted an unused ephemeral node whose create committed late, after a \
+                     reconnect; it may have blocked a lock or an election until now"
+                );
             }
             Ok(())
         }
@@ -213,6 +237,36 @@ async fn attempt(client: &Client, job: &Job) -> Result<(), Error> {
             }
         }
     }
+}
+
+/// Deletes the session's ephemeral children of `parent` that have the protection UUID `id`, and
+/// returns their paths.
+async fn delete_ephemerals(
+    client: &Client,
+    parent: &str,
+    id: Uuid,
+) -> Result<Vec<ZPathBuf>, Error> {
+    let prefix = join(parent, &protected::prefix(id));
+    let paths = client.ephemerals_with_prefix(&prefix).await?;
+    for path in &paths {
+        client.delete(path).unique_name().quietly().send().await?;
+    }
+    Ok(paths)
+}
+
+/// Deletes all children of `parent` that have the protection UUID `id`, and returns their number.
+async fn delete_children(client: &Client, parent: &str, id: Uuid) -> Result<usize, Error> {
+    let mut names = match client.get_children(parent).send().await {
+        Ok(children) => children.names,
+        Err(error) if error.is_no_node() => return Ok(0),
+        Err(error) => return Err(error),
+    };
+    let prefix = protected::prefix(id);
+    names.retain(|name| name.starts_with(&prefix));
+    for name in &names {
+        client.delete(join(parent, name)).quietly().send().await?;
+    }
+    Ok(names.len())
 }
 
 /// Treats a `SessionExpired` error as success if the job was pinned to a session.

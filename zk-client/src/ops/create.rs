@@ -21,7 +21,7 @@ use super::children::decode_names;
 use super::create_options::{CheckedOptions, CreateOptions};
 use super::future::{InFlight, impl_future};
 use super::{join, noop_commit, parents, protected};
-use crate::background_delete::queue::{CleanupGuard, Job};
+use crate::background_delete::queue::{CleanupGuard, EphemeralCreate, Job};
 use crate::client::Client;
 use crate::error::{Error, Outcome};
 use crate::retry::{RetryBudget, RetryWhen};
@@ -199,6 +199,11 @@ impl<'a> Create<'a> {
     /// If the node is ephemeral, the client reuses it only if it belongs to the current session. If
     /// the create fails with an unknown outcome or its future is dropped, the client's background
     /// worker looks for the node and deletes it.
+    ///
+    /// On Apache ZooKeeper, a create that was lost with its connection can still commit after that
+    /// search. If the node is ephemeral, the worker therefore searches again after the session
+    /// timeout or 30 seconds, whichever is longer, and deletes the extra node. An extra persistent
+    /// node remains.
     #[doc(alias = "withProtection")]
     pub fn protected(mut self) -> Self {
         self.protection = Some(protected::random_id());
@@ -404,7 +409,7 @@ struct CreateOperation<'b> {
     data: Bytes,
     /// The UUID in the node's name, if the create is protected.
     ///
-    /// A new UUID is generated if a node from an expired session already uses this one.
+    /// An ephemeral node gets a new UUID after each search that finds no usable node.
     id: Option<Uuid>,
     /// Whether an earlier attempt may have created the node. If so, a protected create searches for
     /// the node before trying again.
@@ -469,6 +474,12 @@ impl<'b> CreateOperation<'b> {
         }
     }
 
+    /// Returns the parent's full path on the server.
+    fn server_parent(&self) -> String {
+        let view = self.builder.client.view();
+        view.server_path(self.parent().into(), false).into_owned()
+    }
+
     fn target_path(&self) -> String {
         let (parent, name) = self.builder.path.rsplit_once('/').unwrap_or_default();
         let prefix = self.id.map(protected::prefix).unwrap_or_default();
@@ -486,9 +497,10 @@ impl<'b> CreateOperation<'b> {
             if let Some(created) = self.find_protected(budget, id).await? {
                 return Ok(Step::Created(created));
             }
-            // No usable node was found. The commit in `find_protected` guarantees that no earlier
-            // attempt is still in flight.
             self.maybe_applied = false;
+            if self.builder.options.mode.is_ephemeral() {
+                self.replace_id(id);
+            }
         }
         let was_maybe_applied = self.maybe_applied;
         let client = self.builder.client;
@@ -502,16 +514,14 @@ impl<'b> CreateOperation<'b> {
         // Use one cleanup guard for all attempts with the same UUID. Dropping a guard enqueues a
         // background delete, which could remove the node that a later attempt creates.
         if let (Some(id), None) = (self.id, &self.cleanup) {
-            let parent = client
-                .view()
-                .server_path(self.parent().into(), false)
-                .into_owned();
             let is_ephemeral = self.builder.options.mode.is_ephemeral();
-            let session = is_ephemeral.then(|| client.session_id());
             let job = Job::DeleteProtected {
-                parent,
+                parent: self.server_parent(),
                 id,
-                session,
+                ephemeral: is_ephemeral.then(|| EphemeralCreate {
+                    session: client.session_id(),
+                    loss_count: client.loss_count(),
+                }),
             };
             self.cleanup = Some(client.delete_queue().cleanup_guard(job));
         }
@@ -568,9 +578,22 @@ impl<'b> CreateOperation<'b> {
         }
     }
 
+    /// Switches to a new UUID, because the lost attempt with `old_id` may still
+    /// [commit late](crate::background_delete#late-writes).
+    ///
+    /// A node with the old UUID is then never in use, so the worker can delete it.
+    fn replace_id(&mut self, old_id: Uuid) {
+        self.disarm_cleanup();
+        self.id = Some(protected::random_id());
+        self.builder.client.run_after_late_writes(Job::DeleteLate {
+            parent: self.server_parent(),
+            id: old_id,
+        });
+    }
+
     /// Searches for a protected node created by an attempt whose reply was lost.
     async fn find_protected(
-        &mut self,
+        &self,
         budget: &RetryBudget,
         id: Uuid,
     ) -> Result<Option<Created>, Error> {
@@ -602,13 +625,9 @@ impl<'b> CreateOperation<'b> {
         let StatResponse { stat } = reply.decode("StatResponse")?;
         if self.builder.options.mode.is_ephemeral() && stat.ephemeral_owner != reply.session() {
             // The node belongs to an expired session of this client and is about to disappear.
-            // Delete it and start over with a new UUID.
             client
                 .delete_queue()
                 .push(Job::delete_unique(node.server_path().to_owned()));
-            self.id = Some(protected::random_id());
-            // Dropping the guard makes the worker delete any other node with the old UUID.
-            self.cleanup = None;
             return Ok(None);
         }
         Ok(Some(Created {
@@ -657,7 +676,8 @@ impl<'b> CreateOperation<'b> {
 
     /// Disarms the cleanup guard so that it does not delete the node.
     ///
-    /// Called when the create has succeeded or has definitely not been applied.
+    /// Called when the create has succeeded or has definitely not been applied, and when a delayed
+    /// job takes over.
     fn disarm_cleanup(&mut self) {
         if let Some(cleanup) = self.cleanup.take() {
             cleanup.disarm();

@@ -5,7 +5,8 @@
 //! server applies every earlier transaction before it replies. Later reads therefore see:
 //!
 //! * every write that had returned to any client when the commit was sent;
-//! * every earlier write of this session, even if it was canceled or its reply was lost.
+//! * every earlier write of this session, even if it was canceled or its reply was lost, unless it
+//!   [commits late](crate::background_delete#late-writes).
 //!
 //! That also holds after a reconnect, because a server refuses a client that has seen a later zxid.
 //!

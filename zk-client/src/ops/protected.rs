@@ -2,8 +2,8 @@
 //!
 //! A protected node has a UUID in its name, so the client can find the node if the reply to the
 //! create is lost. The format is the same as Curator's: `_c_<uuid>-<name>`, where the UUID is
-//! lowercase and hyphenated. Each UUID identifies one create operation, including its retries. See
-//! [`Create::protected`](crate::Create::protected).
+//! lowercase and hyphenated. Each UUID belongs to one create operation, which takes a new one when
+//! it retries an ephemeral node. See [`Create::protected`](crate::Create::protected).
 
 use uuid::Uuid;
 
