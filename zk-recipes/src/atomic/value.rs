@@ -64,7 +64,8 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// The check relies on a *commit marker*, which is an ephemeral child node named `commit-<uuid>`.
 /// The marker exists until this value and its clones are dropped, or until it is no longer among
-/// the 128 that the client used last. This has three consequences:
+/// the 128 that the client used last. After a lost reply, it can remain for another session timeout
+/// or 30 seconds, whichever is longer. This has three consequences:
 ///
 /// * The client needs permission to create children of the value's node.
 /// * The markers must be deleted before the value's node can be deleted. [`delete`](Self::delete)

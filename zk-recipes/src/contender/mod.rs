@@ -2,7 +2,7 @@
 //!
 //! A [`Contender`] creates its node in a [`WaitQueue`] and lists the other nodes. It then watches
 //! its predecessor and its own node until it acquires the lock or the attempt fails. An
-//! [`Acquisition`] rejoins the queue after a recoverable error, and has at most one node at a time.
+//! [`Acquisition`] rejoins the queue after a recoverable error, and uses one node at a time.
 //! The caller decides whether the node represents a lock, a lease or leadership.
 //!
 //! | Module | Responsibility | Pure |

@@ -3,7 +3,7 @@
 //! Invariants:
 //!
 //! * A batch of items is added atomically.
-//! * A lost reply never causes an item to be added twice.
+//! * A lost reply does not cause an item to be added twice, if the retry can use the same marker.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

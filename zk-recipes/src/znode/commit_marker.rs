@@ -7,10 +7,15 @@
 //!
 //! If the session ends before the node can be read, the returned error reports that the outcome is
 //! unknown.
+//!
+//! On Apache ZooKeeper, a lost transaction can still commit after that read. Its retry makes the
+//! same change to the same node, so only one of the two succeeds, as long as the change is not
+//! undone.
 
 use std::collections::VecDeque;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -106,6 +111,7 @@ pub(crate) async fn commit(
     build: impl Fn(&mut Multi<'_>),
     proof: CommitProof<'_>,
 ) -> Result<Option<Zxid>, MultiError> {
+    let mut may_commit_late = false;
     loop {
         let mut multi = client.multi();
         build(&mut multi);
@@ -117,12 +123,16 @@ pub(crate) async fn commit(
         if error.outcome() == Outcome::Unknown {
             match proof.outcome(client).await {
                 Ok(Outcome::Done) => return Ok(None),
-                Ok(Outcome::NotDone) => {}
+                Ok(Outcome::NotDone) => may_commit_late = true,
                 Ok(Outcome::Unknown) | Err(_) => return Err(failed),
             }
         } else if error.code() != Some(ErrorCode::NOT_READ_ONLY)
             || ConnectionMonitor::new(client).wait_connected().await == ConnectionState::Closed
         {
+            // The retry also fails if the lost attempt has committed since the last check.
+            if may_commit_late && matches!(proof.outcome(client).await, Ok(Outcome::Done)) {
+                return Ok(None);
+            }
             return Err(failed);
         }
     }
@@ -225,6 +235,9 @@ struct MarkerState {
     is_retired: bool,
     /// Whether the node is known to have been created.
     is_created: bool,
+    /// Whether the transaction that creates the node was sent again. The first attempt may then
+    /// commit late, and only the node's existence prevents that.
+    was_create_resent: bool,
     /// The czxid of the node's parent, once it has been read.
     parent_czxid: Option<Zxid>,
 }
@@ -244,12 +257,17 @@ impl Marker {
             state.is_retired |= state.next_number >= MAX_MARKER_VERSION;
             (state.next_number - 1, state.is_created)
         };
+        let was_sent = AtomicBool::new(false);
         let with_marker = |multi: &mut Multi<'_>| {
             // The caller's operations go first, because they may create the marker's parent.
             build(multi);
             match number {
                 0 => {
                     multi.create(path, "").mode(CreateMode::Ephemeral);
+                    // Record this now, because the caller may cancel the retry.
+                    if was_sent.swap(true, Ordering::Relaxed) {
+                        self.state.lock().was_create_resent = true;
+                    }
                 }
                 _ => {
                     multi.set_data(path, "").version(number - 1);
@@ -289,8 +307,15 @@ impl Marker {
 impl Drop for Marker {
     fn drop(&mut self) {
         // The marker of an earlier session ends with that session.
-        if self.state.lock().next_number > 0 && self.session == self.client.session_id() {
-            self.client.delete_unique_in_background(self.path.as_path());
+        if self.session != self.client.session_id() {
+            return;
+        }
+        let state = self.state.lock();
+        let path = self.path.as_path();
+        if state.was_create_resent {
+            self.client.delete_unique_after_late_writes(path);
+        } else if state.next_number > 0 {
+            self.client.delete_unique_in_background(path);
         }
     }
 }

@@ -12,12 +12,12 @@ use zk_proto::{CreateMode, SessionId, Stat, ZPath, ZPathBuf};
 use super::{ANY_VERSION, child_path};
 use crate::session::{AttemptError, ConnectionMonitor, ConnectionState};
 
-/// An owned ephemeral node that is deleted on drop. It is created exactly once, even if a reply is
-/// lost.
+/// An owned ephemeral node that is deleted on drop.
 ///
 /// The node is created with the client's protected mode, which adds a UUID to the name. If the
 /// reply is lost, the client searches for the node and checks its owner. If the request is
 /// canceled, the client deletes the node. Once the node has been created, an [`OwnedNode`] owns it.
+/// If a lost create commits late, the client deletes that extra node after a delay.
 ///
 /// An `OwnedNode` is dropped together with the future or guard that holds it, for example after an
 /// error or a runtime shutdown. The client's background worker then deletes the node. If the

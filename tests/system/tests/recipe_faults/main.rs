@@ -27,6 +27,7 @@ mod simulated_causes;
 mod simulated_cleanup;
 mod simulated_deadlines;
 mod simulated_job_errors;
+mod simulated_late_writes;
 mod simulated_outage;
 mod simulated_polling;
 mod simulated_refusals;

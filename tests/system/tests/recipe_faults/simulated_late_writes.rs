@@ -1,0 +1,356 @@
+//! Tests of writes that commit after the client has concluded that they were lost.
+//!
+//! That can happen on Apache ZooKeeper, but not on our server, so the proxy emulates it with
+//! [`RequestFate::Late`].
+
+use std::time::Duration;
+
+use testkit::log::{Level, LogCapture};
+use testkit::proxy::{Direction, HEARTBEAT, Proxy, RequestFate};
+use tests::recipe::LockKind;
+use tests::recipe_support::queues::queue_at;
+use tests::recipe_support::{TICK, child_names, create, fails, ok, simulate};
+use tests::server::TestServer;
+use tokio::runtime::Handle;
+use tokio::time::{Instant, sleep, timeout};
+use zk_client::{Client, CreateMode, OpCode};
+use zk_recipes::InterProcessMutex;
+use zk_recipes::atomic::DistributedAtomicLong;
+
+const PATH: &str = "/recipe";
+const WARNING: &str = "create committed late";
+/// The parent of the commit markers of a queue at [`PATH`].
+const QUEUE_MARKERS: &str = "/recipe-commits";
+
+const SESSION: Duration = Duration::from_secs(10);
+/// How long the client waits for a late write, unless the session timeout is longer.
+const DELAY: Duration = Duration::from_secs(30);
+/// Long enough for a reconnect and the cleanup after it.
+const SETTLE: Duration = Duration::from_secs(2);
+
+struct Fixture {
+    server: TestServer,
+    proxy: Proxy,
+    client: Client,
+}
+
+impl Fixture {
+    async fn start() -> Self {
+        Self::with_session_timeout(SESSION).await
+    }
+
+    async fn with_session_timeout(session: Duration) -> Self {
+        let (server, proxy, client) = simulate(session / 10, session).await;
+        assert_eq!(client.session_timeout(), session);
+        create(&client, PATH, "").await;
+        Self {
+            server,
+            proxy,
+            client,
+        }
+    }
+
+    fn mutex(&self) -> InterProcessMutex {
+        InterProcessMutex::new(&self.client, PATH).unwrap()
+    }
+
+    /// Makes the `nth` request with opcode `op` late.
+    fn hold(&self, op: OpCode, nth: usize) {
+        self.proxy.disconnect_at_request(op, nth, RequestFate::Late);
+    }
+
+    /// Lets background work finish, and then applies the late request.
+    async fn commit_late(&self) {
+        sleep(SETTLE).await;
+        self.proxy.release_late_request();
+        ok(self.client.set_data("/", "")).await;
+    }
+
+    /// Runs `call`, and applies its late request between the check of its outcome and its retry.
+    async fn commit_late_before_retry<F: Future>(&self, call: F) -> F::Output {
+        let release = async {
+            self.proxy.before_request(HEARTBEAT, 1, async {}).await;
+            self.proxy.release_late_request();
+        };
+        tokio::join!(biased; release, call).1
+    }
+
+    /// Cancels an acquire whose create is late, while the client is disconnected.
+    async fn cancel_acquire(&self) {
+        self.hold(OpCode::CREATE2, 1);
+        self.proxy.refuse(true);
+        assert!(timeout(TICK, self.mutex().acquire()).await.is_err());
+        self.proxy.heal();
+    }
+
+    async fn child_count(&self, path: &str) -> usize {
+        child_names(&self.client, path).await.len()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_node_of_any_recipe_is_deleted_after_delay() {
+    let cases = [
+        (LockKind::Mutex, 1),
+        (LockKind::ReadLock, 1),
+        (LockKind::WriteLock, 1),
+        // The first create is for the internal mutex, and the second for the lease.
+        (LockKind::Semaphore, 1),
+        (LockKind::Semaphore, 2),
+        (LockKind::SemaphoreMutex, 2),
+        (LockKind::MultiLock, 2),
+        (LockKind::Latch, 1),
+        (LockKind::Selector, 1),
+    ];
+    for (kind, nth) in cases {
+        let (log, _guard) = LogCapture::start(Level::WARN);
+        let fixture = Fixture::start().await;
+        let client = &fixture.client;
+        for parent in kind.parents(PATH) {
+            ok(client.create(parent, "").or_set_data()).await;
+        }
+        fixture.hold(OpCode::CREATE2, nth);
+        let held = ok(kind.on(client, PATH).hold()).await;
+        ok(held.release()).await;
+        fixture.commit_late().await;
+        assert_eq!(kind.node_count(client, PATH).await, 1, "{kind:?}");
+
+        sleep(DELAY).await;
+        assert_eq!(kind.node_count(client, PATH).await, 0, "{kind:?}");
+        let warnings = log.lines_with(WARNING);
+        assert_eq!(warnings.len(), 1, "{kind:?}: {warnings:?}");
+        assert!(warnings[0].contains(PATH), "{warnings:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_node_blocks_rival_for_longer_of_delay_and_session_timeout() {
+    for session in [SESSION, 3 * DELAY] {
+        let fixture = Fixture::with_session_timeout(session).await;
+        let other = fixture.server.client(session).await;
+        let start = Instant::now();
+        fixture.hold(OpCode::CREATE2, 1);
+        drop(ok(fixture.mutex().acquire()).await);
+        fixture.commit_late().await;
+
+        let delay = DELAY.max(session);
+        let rival = InterProcessMutex::new(&other, PATH).unwrap();
+        drop(rival.acquire_timeout(delay).await.unwrap());
+        assert!(start.elapsed() >= delay, "{:?}", start.elapsed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn delayed_delete_keeps_node_that_is_in_use() {
+    let fixture = Fixture::start().await;
+    fixture.hold(OpCode::CREATE2, 1);
+    let guard = ok(fixture.mutex().acquire()).await;
+    fixture.commit_late().await;
+    assert_eq!(fixture.child_count(PATH).await, 2);
+
+    sleep(DELAY).await;
+    let names = child_names(&fixture.client, PATH).await;
+    assert_eq!(names, [guard.path().name().unwrap()]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_create_that_is_not_late_causes_no_warning() {
+    for fate in [RequestFate::Withheld, RequestFate::Delivered] {
+        let (log, _guard) = LogCapture::start(Level::WARN);
+        let fixture = Fixture::start().await;
+        let proxy = &fixture.proxy;
+        proxy.disconnect_at_request(OpCode::CREATE2, 1, fate);
+        let guard = ok(fixture.mutex().acquire()).await;
+        sleep(2 * DELAY).await;
+        ok(guard.release()).await;
+        assert_eq!(log.lines_with(WARNING), [""; 0], "{fate:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_node_of_canceled_acquire_is_deleted_after_delay() {
+    let fixture = Fixture::start().await;
+    fixture.cancel_acquire().await;
+    fixture.commit_late().await;
+    assert_eq!(fixture.child_count(PATH).await, 1);
+
+    sleep(DELAY).await;
+    assert_eq!(fixture.child_count(PATH).await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_node_is_deleted_if_create_is_canceled_before_connection_is_lost() {
+    let fixture = Fixture::start().await;
+    fixture.hold(OpCode::CREATE2, 1);
+    // The client does not notice that the proxy has closed the connection until later.
+    fixture.proxy.delay(Direction::ToServer, 2 * TICK);
+    let earlier = fixture.client.exists(PATH).send();
+    let mutex = fixture.mutex();
+    let acquire = timeout(TICK, mutex.acquire());
+    let (_, acquired) = tokio::join!(biased; ok(earlier), acquire);
+    assert!(acquired.is_err());
+    fixture.commit_late().await;
+    assert_eq!(fixture.child_count(PATH).await, 1);
+
+    sleep(DELAY + SETTLE).await;
+    assert_eq!(fixture.child_count(PATH).await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_node_of_failed_create_is_deleted_after_delay() {
+    let fixture = Fixture::start().await;
+    fixture.hold(OpCode::CREATE2, 1);
+    let client = fixture.client.without_retries();
+    let node = client.create(format!("{PATH}/node"), "");
+    fails(node.mode(CreateMode::Ephemeral).protected()).await;
+    fixture.commit_late().await;
+    assert_eq!(fixture.child_count(PATH).await, 1);
+
+    sleep(DELAY).await;
+    assert_eq!(fixture.child_count(PATH).await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn canceled_acquire_on_healthy_connection_schedules_nothing() {
+    let fixture = Fixture::start().await;
+    // An earlier fault must not count.
+    let proxy = &fixture.proxy;
+    proxy.disconnect_at_request(OpCode::SET_DATA, 1, RequestFate::Withheld);
+    fails(fixture.client.set_data(PATH, "")).await;
+    sleep(SETTLE).await;
+
+    let metrics = Handle::current().metrics();
+    let tasks = metrics.num_alive_tasks();
+    proxy.latency(TICK);
+    assert!(timeout(TICK, fixture.mutex().acquire()).await.is_err());
+    sleep(SETTLE).await;
+    assert_eq!(metrics.num_alive_tasks(), tasks);
+
+    proxy.clear_requests();
+    sleep(2 * DELAY).await;
+    assert_eq!(proxy.request_count(OpCode::PING), proxy.requests().len());
+}
+
+#[tokio::test(start_paused = true)]
+async fn delayed_delete_delays_neither_try_acquire_nor_close() {
+    let fixture = Fixture::start().await;
+    fixture.cancel_acquire().await;
+    sleep(SETTLE).await;
+    let calls = async {
+        drop(ok(fixture.mutex().try_acquire()).await);
+        ok(fixture.client.close()).await;
+    };
+    timeout(SETTLE, calls).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn delayed_delete_does_not_keep_dropped_client_open() {
+    let fixture = Fixture::start().await;
+    fixture.cancel_acquire().await;
+    fixture.commit_late().await;
+    let other = fixture.server.client(SESSION).await;
+    drop(fixture.client);
+    sleep(SETTLE).await;
+    assert_eq!(child_names(&other, PATH).await, [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_put_is_not_applied_after_handle_is_dropped() {
+    let fixture = Fixture::start().await;
+    create(&fixture.client, QUEUE_MARKERS, "").await;
+    fixture.hold(OpCode::MULTI, 1);
+    ok(queue_at(&fixture.client, PATH).put("job")).await;
+    fixture.commit_late().await;
+    assert_eq!(fixture.child_count(PATH).await, 1);
+    assert_eq!(fixture.child_count(QUEUE_MARKERS).await, 1);
+
+    sleep(DELAY).await;
+    assert_eq!(fixture.child_count(QUEUE_MARKERS).await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_first_put_of_new_queue_is_not_applied() {
+    const NEW_PATH: &str = "/new";
+    let fixture = Fixture::start().await;
+    fixture.hold(OpCode::MULTI, 1);
+    ok(queue_at(&fixture.client, NEW_PATH).put("job")).await;
+    fixture.commit_late().await;
+    assert_eq!(fixture.child_count(NEW_PATH).await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_put_is_not_applied_if_its_retry_is_canceled() {
+    let fixture = Fixture::start().await;
+    create(&fixture.client, QUEUE_MARKERS, "").await;
+    fixture.hold(OpCode::MULTI, 1);
+    let queue = queue_at(&fixture.client, PATH);
+    tokio::select! {
+        biased;
+        () = fixture.proxy.before_request(OpCode::MULTI, 2, async {}) => {}
+        result = queue.put("job") => panic!("unexpected {result:?}"),
+    }
+    drop(queue);
+    fixture.commit_late().await;
+    assert_eq!(fixture.child_count(PATH).await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn put_that_commits_just_before_its_retry_is_applied_once() {
+    // The first put creates the marker, and later ones update it.
+    for earlier_puts in [0, 1] {
+        let fixture = Fixture::start().await;
+        create(&fixture.client, QUEUE_MARKERS, "").await;
+        let queue = queue_at(&fixture.client, PATH);
+        for _ in 0..earlier_puts {
+            ok(queue.put("earlier")).await;
+        }
+        fixture.hold(OpCode::MULTI, 1);
+        ok(fixture.commit_late_before_retry(queue.put("job"))).await;
+        assert_eq!(fixture.child_count(PATH).await, earlier_puts + 1);
+    }
+}
+
+fn counter(client: &Client) -> DistributedAtomicLong {
+    DistributedAtomicLong::new(client, "/counter").unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_add_is_not_applied_after_handle_is_dropped() {
+    // A new handle creates its marker in one transaction, and adds in the next.
+    for nth in [1, 2] {
+        let fixture = Fixture::start().await;
+        let client = &fixture.client;
+        ok(counter(client).set(1)).await;
+        fixture.hold(OpCode::MULTI, nth);
+        assert_eq!(ok(counter(client).add(2)).await, 3);
+        fixture.commit_late().await;
+        assert_eq!(ok(counter(client).get()).await, 3);
+
+        sleep(DELAY).await;
+        assert_eq!(fixture.child_count("/counter").await, 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_set_does_not_overwrite_newer_value() {
+    let fixture = Fixture::start().await;
+    let client = &fixture.client;
+    ok(counter(client).set(1)).await;
+    fixture.hold(OpCode::MULTI, 1);
+    ok(counter(client).set(2)).await;
+    ok(counter(client).set(3)).await;
+    fixture.commit_late().await;
+    assert_eq!(ok(counter(client).get()).await, 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn add_that_commits_just_before_its_retry_is_applied_once() {
+    let fixture = Fixture::start().await;
+    let counter = counter(&fixture.client);
+    ok(counter.set(1)).await;
+    ok(counter.add(1)).await;
+    fixture.hold(OpCode::MULTI, 1);
+    let sum = ok(fixture.commit_late_before_retry(counter.add(1))).await;
+    assert_eq!(sum, 3);
+    assert_eq!(ok(counter.get()).await, 3);
+}
