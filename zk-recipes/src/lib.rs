@@ -165,25 +165,28 @@
 //! that every member logs:
 //!
 //! * Recovery after a lost reply or a cancellation, a persistent node's cleanup,
-//!   [`DistributedBarrier::wait`] and an id queue's `remove` commit one before they read.
+//!   [`DistributedBarrier::wait`], an id queue's `remove`, a cache's `sync` and a configuration's
+//!   `fetch_latest` commit one before they read.
 //! * Updates, deletes, a queue's [`is_empty`](DistributedQueue::is_empty) and a transaction
 //!   coordinator's `resume` commit one and read again before they return a negative result, such as
 //!   that a comparison failed or that there is nothing to delete.
 //!
-//! A cache's `sync`, `fetch_latest`, a coordinator's `unfinished` and the status of jobs and
-//! partitions only [sync](zk_client::Client::sync). On Apache ZooKeeper, a sync involves no quorum,
-//! so it can miss a write if the leader is busy or has just been replaced.
+//! A coordinator's `unfinished` and the status of jobs and partitions only
+//! [sync](zk_client::Client::sync). On Apache ZooKeeper, a sync involves no quorum, so it can miss a
+//! write if the leader is busy or has just been replaced.
 //!
 //! Plain queries, such as `get`, `peek`, `leader` and `participants`, do neither, and their
 //! documentation says so. If such a read must not be stale, first commit a
 //! [`multi`](zk_client::Client::multi) on the same client. It can consist of a single `check`. A
-//! cache or configuration reads from memory, so also call its `sync` or `fetch_latest` after that.
+//! cache or configuration reads from memory, so call its `sync` or `fetch_latest` instead.
 //!
 //! # Cancellation
 //!
 //! Every acquire method is cancel safe. Its future can be dropped at any await point, for example
 //! by `select!`, a timeout or a task abort. Doing so does not leak nodes, watches or tasks, even if
-//! connections or replies were lost.
+//! connections or replies were lost. On Apache ZooKeeper, a create that was lost with its connection
+//! can commit late. Its node is deleted after the session timeout or 30 seconds, whichever is
+//! longer.
 //!
 //! Streams, queue consumers and waits keep their progress when a call is canceled, so a `select!`
 //! loop can call them again on each iteration. Calls that queue for a lock, run a selector or enter

@@ -156,8 +156,8 @@ impl CuratorCache {
 
     /// Waits until the cache reflects every change that any client made before this call.
     ///
-    /// Use this before a read that must see the latest data. It requires a round trip to the
-    /// server.
+    /// Use this before a read that must see the latest data. Each call commits a
+    /// [no-op](crate#stale-reads), which every member logs as a transaction, and then syncs.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -180,6 +180,14 @@ impl CuratorCache {
     ///
     /// Cancel safe.
     pub fn sync(&self) -> Operation<'_, ()> {
+        let sync = self.cache.commit_and_sync(&self.client);
+        Operation::read(&self.client, self.path().as_str(), sync)
+    }
+
+    /// Like [`sync`](Self::sync), but logs no transaction, so the cache can still be stale on Apache
+    /// ZooKeeper.
+    #[cfg(any(feature = "jobs", feature = "partitions"))]
+    pub(crate) fn sync_without_commit(&self) -> Operation<'_, ()> {
         Operation::read(&self.client, self.path().as_str(), self.cache.sync())
     }
 

@@ -315,9 +315,11 @@ impl<T> Configuration<T> {
 
     /// Syncs with the server and returns the latest value.
     ///
-    /// The value includes every write that any client completed before this call, [unless the sync
-    /// is stale](crate#stale-reads). By the time this method returns, [`get`](Self::get) has been
-    /// updated too. A service typically calls this method once at startup and uses `get` afterward.
+    /// The value includes every write that any client completed before this call. By the time this
+    /// method returns, [`get`](Self::get) has been updated too.
+    ///
+    /// Each call commits a [no-op](crate#stale-reads), which every member logs as a transaction. A
+    /// service typically calls this method once at startup and uses `get` afterward.
     ///
     /// # Errors
     ///
@@ -338,6 +340,7 @@ impl<T> Configuration<T> {
         T: Send + Sync,
     {
         Operation::read(&self.inner.user_client, self.path().as_str(), async {
+            self.commit_noop().await?;
             let (reply_tx, reply_rx) = oneshot::channel();
             // If the task has stopped, `reply_tx` is dropped and the receive below fails.
             let _ = self.fetch_tx.send(reply_tx);
@@ -345,6 +348,15 @@ impl<T> Configuration<T> {
                 .await
                 .unwrap_or_else(|_| Err(self.inner.tree_cache.watcher().closed_error()))
         })
+    }
+
+    /// Makes the cache's next sync bring in every write that has returned on any client.
+    async fn commit_noop(&self) -> Result<(), Error> {
+        let client = &self.inner.client;
+        ConnectionMonitor::new(client)
+            .commit_noop(client, self.path())
+            .await
+            .map_err(|error| Error::from_client(self.path(), error))
     }
 
     /// Returns a stream that yields the current value and then each new value.
@@ -480,15 +492,6 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
         let tree_cache = &self.inner.tree_cache;
         let mut watcher = tree_cache.watcher().clone();
         consistent_snapshot(&self.inner.client, tree_cache, &mut watcher).await
-    }
-
-    /// Makes the cache's next sync bring in every write that has returned on any client.
-    async fn commit_noop(&self) -> Result<(), Error> {
-        let client = &self.inner.client;
-        ConnectionMonitor::new(client)
-            .commit_noop(client, self.path())
-            .await
-            .map_err(|error| Error::from_client(self.path(), error))
     }
 
     /// Writes the initial value, with one node per key.

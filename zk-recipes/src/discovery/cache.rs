@@ -152,6 +152,9 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
 
     /// Waits until the cache reflects every change that any client made before this call.
     ///
+    /// Each call commits a [no-op](crate#stale-reads), which every member logs as a transaction, and
+    /// then syncs.
+    ///
     /// # Errors
     ///
     /// Same as [`wait_live`](Self::wait_live), except that the [`Operation`] gives up during an
@@ -162,7 +165,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
     /// Cancel safe.
     pub fn sync(&self) -> Operation<'_, ()> {
         Operation::read(&self.client, self.path().as_str(), async {
-            self.children.cache().sync().await?;
+            self.children.cache().commit_and_sync(&self.client).await?;
             self.children.snapshot().await;
             Ok(())
         })

@@ -308,8 +308,11 @@ impl Replica {
     async fn load(&self) -> Result<(Stored, Option<i32>, i32), Error> {
         let Paths { state, control, .. } = &self.paths;
         let read = |path| self.client.get_data(path);
-        let (synced, status, requests) =
-            tokio::join!(self.replicas.sync(), read(state), read(control));
+        let (synced, status, requests) = tokio::join!(
+            self.replicas.sync_without_commit(),
+            read(state),
+            read(control)
+        );
         synced?;
         let (status, version) = match status {
             Ok(node) => (Some(decode(state, &node.data)?), Some(node.stat.version)),

@@ -64,7 +64,11 @@ pub(super) async fn lead(client: &Client, paths: &Paths, guard: &Guard) -> Resul
     let start_ms = stat.mtime.max(0).cast_unsigned();
     let started = Instant::now();
     loop {
-        tokio::try_join!(members.sync(), shares.sync(), set.sync())?;
+        tokio::try_join!(
+            members.sync_without_commit(),
+            shares.sync_without_commit(),
+            set.sync_without_commit()
+        )?;
         // The snapshots below include these changes.
         while let Some(Some(_)) = changes.next().now_or_never() {}
         let (members, duplicates) = members

@@ -149,7 +149,7 @@ impl Member {
         }
         let path = cache.path();
         if cache.get(path).is_none() {
-            cache.sync().await?;
+            cache.sync_without_commit().await?;
         }
         while let Some(node) = cache.get(path) {
             let mut share: Assignment = decode(path.as_str(), node.data())?;
@@ -160,7 +160,7 @@ impl Member {
             share.shut_down.push(self.report.incarnation.clone());
             let write = self.client.set_data(path, encode(&share));
             match write.version(node.stat().version).await {
-                Err(error) if error.is_bad_version() => cache.sync().await?,
+                Err(error) if error.is_bad_version() => cache.sync_without_commit().await?,
                 result => return Ok(result.map(drop)?),
             }
         }

@@ -15,7 +15,9 @@ use tests::server::Connect as _;
 use tokio::time::{sleep, timeout};
 use zk_client::{Client, ErrorCode, OpCode, ZPath};
 use zk_recipes::atomic::{DistributedAtomicLong, DistributedAtomicValue};
+use zk_recipes::cache::CuratorCache;
 use zk_recipes::config::{Configuration, TypedNode};
+use zk_recipes::discovery::{ServiceDiscovery, ServiceInstance};
 use zk_recipes::jobs::JobControl;
 use zk_recipes::partitions::PartitionSet;
 use zk_recipes::queues::DistributedIdQueue;
@@ -372,7 +374,42 @@ async fn shared_value_accepts_version_that_member_has_not_seen() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn cache_sync_sees_write_that_member_has_not_seen() {
+    let lagging = Lagging::start().await;
+    create(&lagging.writer, PATH, "old").await;
+    let cache = CuratorCache::start(&lagging.reader, PATH).unwrap();
+    sleep(SETTLE).await;
+    ok(lagging.writer.set_data(PATH, "new")).await;
+    ok(cache.sync()).await;
+    assert_eq!(cache.get(PATH).unwrap().data(), b"new");
+}
+
+#[tokio::test(start_paused = true)]
+async fn service_cache_sync_sees_instance_that_member_has_not_seen() {
+    let lagging = Lagging::start().await;
+    let [first, second] = lagging.handles(|client| ServiceDiscovery::new(client, PATH));
+    let cache = second.cache("web").unwrap();
+    sleep(SETTLE).await;
+    let instance = ServiceInstance::builder("web").build();
+    let registration = first.register(instance).unwrap();
+    ok(registration.wait_created()).await;
+    ok(cache.sync()).await;
+    assert_eq!(cache.instances().len(), 1);
+}
+
 type Keys = BTreeMap<String, u8>;
+
+#[tokio::test(start_paused = true)]
+async fn fetch_latest_sees_key_that_member_has_not_seen() {
+    let lagging = Lagging::start().await;
+    let key = format!("{PATH}/key");
+    create(&lagging.writer, &key, "1").await;
+    let config = Configuration::<Keys>::start(&lagging.reader, PATH).unwrap();
+    sleep(SETTLE).await;
+    ok(lagging.writer.set_data(&key, "2")).await;
+    assert_eq!(ok(config.fetch_latest()).await["key"], 2);
+}
 
 #[tokio::test(start_paused = true)]
 async fn configuration_update_removes_key_that_member_has_not_seen() {

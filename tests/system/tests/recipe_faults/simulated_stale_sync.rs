@@ -10,14 +10,16 @@ use testkit::proxy::{HEARTBEAT, Proxy, RequestFate};
 use tests::recipe_fixture::LONG_SESSION;
 use tests::recipe_support::queues::{next_delivery, queue_at};
 use tests::recipe_support::{
-    TICK, anyone, assert_times_out, child_names, create, fails, ok, simulate, unreadable,
-    wait_disconnected,
+    TICK, anyone, assert_kind, assert_times_out, child_names, create, fails, ok, simulate,
+    unreadable, wait_disconnected,
 };
 use tests::server::Connect as _;
 use tokio::time::{sleep, timeout};
 use zk_client::{Client, CreateMode, ErrorCode, OpCode, Perms, zpath};
 use zk_recipes::atomic::{DistributedAtomicLong, DistributedAtomicValue};
+use zk_recipes::cache::CuratorCache;
 use zk_recipes::config::Configuration;
+use zk_recipes::discovery::ServiceDiscovery;
 use zk_recipes::nodes::PersistentNode;
 use zk_recipes::shared::SharedValue;
 use zk_recipes::{DistributedBarrier, InterProcessMutex, LeaderLatch};
@@ -254,6 +256,31 @@ async fn negative_result_takes_one_commit() {
         count_commits(&proxy, ok(queue.is_empty())).await,
     ];
     assert_eq!(commits, [1; 4]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn public_sync_of_cache_or_configuration_takes_one_commit() {
+    let (client, proxy) = start().await;
+    let cache = CuratorCache::start(&client, PATH).unwrap();
+    let discovery = ServiceDiscovery::new(&client, "/services").unwrap();
+    let services = discovery.cache("web").unwrap();
+    let config = Configuration::<BTreeMap<String, u8>>::start(&client, "/config").unwrap();
+    let commits = [
+        count_commits(&proxy, ok(cache.sync())).await,
+        count_commits(&proxy, ok(services.sync())).await,
+        count_commits(&proxy, ok(config.fetch_latest())).await,
+    ];
+    assert_eq!(commits, [1; 3]);
+    assert_eq!(count_commits(&proxy, ok(client.sync(PATH))).await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn sync_of_closed_cache_fails_without_waiting_for_server() {
+    let (client, proxy) = start().await;
+    let cache = CuratorCache::start(&client, PATH).unwrap();
+    ok(cache.close()).await;
+    proxy.blackhole(true);
+    assert_kind!(fails(cache.sync()).await, Closed);
 }
 
 #[tokio::test(start_paused = true)]

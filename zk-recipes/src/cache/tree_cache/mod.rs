@@ -196,6 +196,26 @@ impl TreeCache {
 
     /// Waits until the cache reflects every change committed before this call.
     ///
+    /// This commits a no-op through `client`, which must be the cache's client.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub(crate) async fn commit_and_sync(&self, client: &Client) -> Result<(), Error> {
+        let client = with_unlimited_retry(client);
+        let path = self.watcher.path.as_path();
+        let committed = tokio::select! {
+            biased;
+            failure = self.watcher.wait_error() => return Err(failure),
+            committed = self.watcher.connection.commit_noop(&client, path) => committed,
+        };
+        committed.map_err(|error| Error::from_client(path, error))?;
+        self.sync().await
+    }
+
+    /// Waits until the cache is as recent as a read after a sync. On Apache ZooKeeper, that can
+    /// still be stale.
+    ///
     /// # Cancellation
     ///
     /// Cancel safe.
