@@ -1,6 +1,7 @@
 //! Runs the SDK on three Apache members, in the situations in which a read after a sync is stale.
 //!
-//! Each test first shows that the situation arises, so that it cannot pass because it did not.
+//! Each test first shows that the situation arises, so that it cannot pass because it did not. The
+//! exception is the test of late writes, which depend on a race inside the leader.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,8 +14,10 @@ use testkit::wait::with_timeout;
 use tests::recipe_fixture::{connect, wait_state};
 use tests::recipe_support::{child_names, create, ok};
 use tests::server::Connect as _;
+use tokio::time::sleep;
 use zk_client::{Client, CreateMode, OpCode, SessionState};
 use zk_recipes::atomic::DistributedAtomicValue;
+use zk_recipes::cache::CuratorCache;
 use zk_recipes::{DistributedBarrier, DistributedQueue, InterProcessMutex};
 
 use crate::support::until;
@@ -179,9 +182,9 @@ impl DeposedLeader {
         }
     }
 
-    /// Stops the leader's messages to its followers, and connects the client to their new quorum.
-    /// Its next connection goes to the old leader. Returns another client of the new quorum.
-    async fn depose_leader(&self) -> Client {
+    /// Stops the leader's messages to its followers, and returns a client of their new quorum. The
+    /// next connection through the proxy goes there too.
+    async fn cut_off_leader(&self) -> Client {
         for ([initiator, acceptor], proxy) in self.ensemble.proxies() {
             if *acceptor == LEADER {
                 proxy.stall(Direction::ToClient, true);
@@ -197,9 +200,14 @@ impl DeposedLeader {
         };
         until("the followers have a new leader", has_new_quorum).await;
         let new_quorum = addr(&self.ensemble, FOLLOWERS[0]);
-        let observer = connect(new_quorum, SESSION).await;
-
         self.proxy.set_upstream(new_quorum);
+        connect(new_quorum, SESSION).await
+    }
+
+    /// Like [`cut_off_leader`](Self::cut_off_leader), but also connects the client to the new
+    /// quorum. Its next connection goes to the old leader.
+    async fn depose_leader(&self) -> Client {
+        let observer = self.cut_off_leader().await;
         self.proxy.refuse(true);
         self.proxy.disconnect_all();
         wait_state(&self.client, |state| !state.is_connected()).await;
@@ -265,4 +273,104 @@ async fn apache_deposed_leader_does_not_cause_duplicate_put() {
     let put = ok(queue.put("second").timeout(SESSION));
     tokio::join!(biased; deposed.wait_on_old_leader(), put);
     assert_eq!(child_names(&observer, PATH).await.len(), 2);
+}
+
+#[tokio::test]
+#[ignore = "scheduled: needs Apache ZooKeeper"]
+async fn apache_deposed_leader_does_not_make_cache_sync_stale() {
+    const PATH: &str = "/cached";
+    let deposed = DeposedLeader::start().await;
+    let client = &deposed.client;
+    create(client, PATH, "old").await;
+    let cache = CuratorCache::start(client, PATH).unwrap();
+    ok(cache.wait_live()).await;
+    let observer = deposed.cut_off_leader().await;
+
+    ok(observer.set_data(PATH, "new")).await;
+    ok(client.sync(PATH)).await;
+    assert_eq!(ok(client.get_data(PATH)).await.data, "old");
+
+    // This returns once the old leader has stepped down, and the client has left it.
+    ok(cache.sync()).await;
+    assert_eq!(cache.get(PATH).unwrap().data(), b"new");
+}
+
+/// Takes and releases the lock at `path`, while the client's follower is stalled.
+///
+/// The follower gets the create and the next handshake, and both connections are reset. The client
+/// then moves to another member.
+async fn lock_despite_resets(client: &Client, proxy: &Proxy, path: &str, other: SocketAddr) {
+    /// Long enough for the follower to forward what it has received.
+    const CONNECTION_TIME: Duration = Duration::from_millis(300);
+
+    let lock = async {
+        let mutex = InterProcessMutex::new(client, path).unwrap();
+        let guard = ok(mutex.acquire()).await;
+        ok(guard.release()).await;
+    };
+    let reset = async {
+        sleep(CONNECTION_TIME).await;
+        let accepted = proxy.accepted();
+        proxy.reset_all();
+        until("the client reconnects", async || {
+            proxy.accepted() > accepted
+        })
+        .await;
+        sleep(CONNECTION_TIME).await;
+        proxy.set_upstream(other);
+        proxy.reset_all();
+    };
+    tokio::join!(biased; lock, reset);
+}
+
+#[tokio::test]
+#[ignore = "scheduled: needs Apache ZooKeeper"]
+async fn apache_late_create_does_not_block_lock_forever() {
+    const CLIENTS: usize = 8;
+    /// The client deletes a late node after this long too.
+    const SESSION: Duration = Duration::from_secs(30);
+    let [stalled, healthy] = FOLLOWERS;
+
+    let ensemble = start_ensemble(true).await;
+    let observer = connect(addr(&ensemble, LEADER), SESSION).await;
+    let mut contenders = Vec::new();
+    for number in 0..CLIENTS {
+        let proxy = Proxy::start(addr(&ensemble, stalled));
+        let client = proxy.client(SESSION).await;
+        let path = format!("/lock-{number}");
+        create(&client, &path, "").await;
+        contenders.push((client, proxy, path));
+    }
+    let sessions = || contenders.iter().map(|(client, ..)| client.session_id());
+    let first_sessions: Vec<_> = sessions().collect();
+    let stall_follower = |is_stalled| {
+        for (ends, proxy) in ensemble.proxies() {
+            if ends.contains(&stalled) && ends.contains(&LEADER) {
+                proxy.blackhole(is_stalled);
+            }
+        }
+    };
+
+    stall_follower(true);
+    let other = addr(&ensemble, healthy);
+    let locks = contenders
+        .iter()
+        .map(|(client, proxy, path)| lock_despite_resets(client, proxy, path, other));
+    join_all(locks).await;
+    stall_follower(false);
+
+    // The leader handles a write from that follower after everything that the stall has delayed.
+    let follower = connect(addr(&ensemble, stalled), SESSION).await;
+    create(&follower, "/flushed", "").await;
+    let mut late_nodes = 0;
+    for (.., path) in &contenders {
+        late_nodes += child_names(&follower, path).await.len();
+    }
+    println!("{late_nodes} of {CLIENTS} creates committed late");
+
+    for (.., path) in &contenders {
+        let rival = InterProcessMutex::new(&observer, path).unwrap();
+        drop(rival.acquire_timeout(2 * SESSION).await.unwrap());
+    }
+    assert_eq!(sessions().collect::<Vec<_>>(), first_sessions);
 }
