@@ -18,7 +18,9 @@ use crate::locks::InterProcessMutex;
 use crate::operation::{Operation, WriteFlag};
 use crate::session::backoff::ConflictBackoff;
 use crate::session::{ConnectionMonitor, with_unlimited_retry};
-use crate::znode::commit_marker::{CommitMarkers, commit_unmarked, is_commit_marker};
+use crate::znode::commit_marker::{
+    CommitMarkers, MarkerReservation, commit_unmarked, is_commit_marker,
+};
 use crate::znode::{ANY_VERSION, check_size, child_path, create_if_absent, validate_path};
 
 /// The number of conflicts after which an update acquires the lock set by `promote_to`.
@@ -334,6 +336,19 @@ impl DistributedAtomicValue {
         precondition: Precondition,
         new: &Bytes,
     ) -> Result<bool, Error> {
+        let reservation = &mut MarkerReservation::default();
+        self.write_reserved(flag, precondition, new, reservation)
+            .await
+    }
+
+    /// Like [`write`](Self::write), for a caller that retries the same value after a conflict.
+    async fn write_reserved(
+        &self,
+        flag: &WriteFlag,
+        precondition: Precondition,
+        new: &Bytes,
+        reservation: &mut MarkerReservation,
+    ) -> Result<bool, Error> {
         let path = self.path();
         let new = check_size(path, new.clone())?;
         let czxid = match precondition {
@@ -357,7 +372,7 @@ impl DistributedAtomicValue {
         };
         let written = loop {
             let written = match &self.inner.commit_markers {
-                Some(markers) => markers.commit_fenced(czxid, build).await,
+                Some(markers) => markers.commit_fenced(czxid, reservation, build).await,
                 None => commit_unmarked(&self.inner.client, build)
                     .await
                     .map(|()| true),
@@ -473,10 +488,15 @@ impl DistributedAtomicValue {
     pub fn set(&self, value: impl IntoData) -> Operation<'_, ()> {
         let value = value.into_data();
         self.exclusive(move |flag| async move {
-            while !self.write(&flag, Precondition::Exists, &value).await?
-                && !self.write(&flag, Precondition::Absent, &value).await?
-            {}
-            Ok(())
+            let mut reservation = MarkerReservation::default();
+            loop {
+                for precondition in [Precondition::Exists, Precondition::Absent] {
+                    let write = self.write_reserved(&flag, precondition, &value, &mut reservation);
+                    if write.await? {
+                        return Ok(());
+                    }
+                }
+            }
         })
     }
 

@@ -32,7 +32,7 @@ use crate::job::describe;
 use crate::operation::{Operation, WriteFlag};
 use crate::session::{ConnectionMonitor, with_unlimited_retry};
 use crate::stream::Changes;
-use crate::znode::commit_marker::CommitMarkers;
+use crate::znode::commit_marker::{CommitMarkers, MarkerReservation};
 use crate::znode::{MAX_DATA_BYTES, check_limit, create_if_absent, validate_path};
 
 /// The maximum depth of the cached subtree, which matches the JSON nesting limit.
@@ -582,7 +582,9 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
             };
             let result = if ops.iter().any(Op::is_write) {
                 flag.set();
-                self.inner.commit_markers.commit_fenced(czxid, add).await
+                let markers = &self.inner.commit_markers;
+                let reservation = &mut MarkerReservation::default();
+                markers.commit_fenced(czxid, reservation, add).await
             } else {
                 let mut multi = client.multi();
                 add(&mut multi);

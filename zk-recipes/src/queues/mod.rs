@@ -25,7 +25,7 @@
 // | `failures` | Records background failures for `flush` to report | no |
 // | `consumer` | Runs the consumer's event loop | yes |
 // | `put` | Runs puts, and batches those in the background | yes |
-// | `store` | Puts each item exactly once | yes |
+// | `store` | Puts items, and retries a put whose reply was lost | yes |
 // | `capacity` | Makes puts wait while the queue is full | yes |
 //
 // # Claiming an item

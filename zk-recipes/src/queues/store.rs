@@ -22,7 +22,7 @@ use super::redelivery::{History, RedeliveryPolicy};
 use crate::error::{Error, ErrorKind, QueueError};
 use crate::operation::WriteFlag;
 use crate::session::ConnectionMonitor;
-use crate::znode::commit_marker::{CommitMarkers, commit_unmarked};
+use crate::znode::commit_marker::{CommitMarkers, MarkerReservation, commit_unmarked};
 use crate::znode::{MAX_DATA_BYTES, check_limit, child_path, create_if_absent, is_unreadable};
 
 /// The estimated size that each item adds to a multi request, excluding the item's data and path.
@@ -130,7 +130,7 @@ impl ItemStore {
         })
     }
 
-    /// Commits a transaction exactly once.
+    /// Commits a transaction with a marker, so that it can be retried after a lost reply.
     ///
     /// Curator's producers need permissions only on the queue's path. If this client may not create
     /// a commit marker, the transaction is sent without one, and a lost reply leaves its outcome
@@ -139,13 +139,24 @@ impl ItemStore {
         &self,
         build: impl Fn(&mut Multi<'_>),
     ) -> Result<(), zk_client::Error> {
+        self.commit_reserved(&mut MarkerReservation::default(), build)
+            .await
+    }
+
+    /// Like [`commit`](Self::commit), for a caller that retries the transaction after an error.
+    async fn commit_reserved(
+        &self,
+        reservation: &mut MarkerReservation,
+        build: impl Fn(&mut Multi<'_>),
+    ) -> Result<(), zk_client::Error> {
         let parent = self.commit_markers.parent();
         let is_marker = |path: &str| {
             path.rsplit_once('/')
                 .is_some_and(|(head, _)| parent.as_str() == head)
         };
         loop {
-            let mut error = match self.commit_markers.commit(&build).await {
+            let commit = self.commit_markers.commit_fenced(None, reservation, &build);
+            let mut error = match commit.await {
                 Err(error) if error.path().is_some_and(is_marker) => error,
                 // The session has no room for a marker. Do not fail for that, because the
                 // transaction may be putting back the only copy of an item.
@@ -154,7 +165,7 @@ impl ItemStore {
                 {
                     return commit_unmarked(&self.client, build).await;
                 }
-                result => return result,
+                result => return result.map(drop),
             };
             // The marker caused the failure. Create its parent if that is missing.
             if error.is_no_node() {
@@ -242,8 +253,9 @@ impl ItemStore {
         if nodes.is_empty() {
             return Ok(());
         }
+        let mut reservation = MarkerReservation::default();
         loop {
-            let put = self.commit(|multi| {
+            let put = self.commit_reserved(&mut reservation, |multi| {
                 written.set();
                 for (name, data) in nodes {
                     let path = child_path(parent.as_path(), name);

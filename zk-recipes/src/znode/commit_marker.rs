@@ -8,14 +8,13 @@
 //! If the session ends before the node can be read, the returned error reports that the outcome is
 //! unknown.
 //!
-//! On Apache ZooKeeper, a lost transaction can still commit after that read. Its retry makes the
-//! same change to the same node, so only one of the two succeeds, as long as the change is not
-//! undone.
+//! On Apache ZooKeeper, a lost transaction can still commit after that read. Its retries therefore
+//! make the same write to the same marker, so that only one attempt can succeed.
 
 use std::collections::VecDeque;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -45,6 +44,11 @@ const MAX_MARKERS_PER_PARENT: usize = 32;
 /// The number of concurrent transactions beyond which further ones wait. More would overflow the
 /// client's request queue, whose waiters can overtake each other and so break a shared marker.
 const MAX_TRANSACTIONS: usize = 1_000;
+/// How often a lost transaction is retried while an earlier one on its marker has not committed.
+///
+/// Each round lets at least one of those commit, and this is how many can share a marker. The limit
+/// is needed because an earlier one may have been canceled.
+const MAX_REORDERED_RETRIES: usize = MAX_TRANSACTIONS.div_ceil(MAX_MARKERS_PER_PARENT);
 /// How long no transaction must start before the waiting ones exceed [`MAX_TRANSACTIONS`].
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The version at which a marker is replaced, long before it could overflow.
@@ -111,7 +115,6 @@ pub(crate) async fn commit(
     build: impl Fn(&mut Multi<'_>),
     proof: CommitProof<'_>,
 ) -> Result<Option<Zxid>, MultiError> {
-    let mut may_commit_late = false;
     loop {
         let mut multi = client.multi();
         build(&mut multi);
@@ -123,16 +126,12 @@ pub(crate) async fn commit(
         if error.outcome() == Outcome::Unknown {
             match proof.outcome(client).await {
                 Ok(Outcome::Done) => return Ok(None),
-                Ok(Outcome::NotDone) => may_commit_late = true,
+                Ok(Outcome::NotDone) => {}
                 Ok(Outcome::Unknown) | Err(_) => return Err(failed),
             }
         } else if error.code() != Some(ErrorCode::NOT_READ_ONLY)
             || ConnectionMonitor::new(client).wait_connected().await == ConnectionState::Closed
         {
-            // The retry also fails if the lost attempt has committed since the last check.
-            if may_commit_late && matches!(proof.outcome(client).await, Ok(Outcome::Done)) {
-                return Ok(None);
-            }
             return Err(failed);
         }
     }
@@ -242,32 +241,54 @@ struct MarkerState {
     parent_czxid: Option<Zxid>,
 }
 
+/// The marker and number of a transaction whose lost attempt may still commit late.
+///
+/// A caller that retries the transaction after an error, for example once it has created a parent,
+/// must pass the same value again. It must not pass it to another transaction, which would take the
+/// late commit for its own.
+#[derive(Debug, Default)]
+pub(crate) struct MarkerReservation(Option<(Arc<Marker>, i32)>);
+
+impl MarkerReservation {
+    /// Returns the reserved marker. Drops the reservation if it belongs to an earlier session.
+    fn marker(&mut self, session: SessionId) -> Option<Arc<Marker>> {
+        self.0.take_if(|(marker, _)| marker.session != session);
+        self.0.as_ref().map(|(marker, _)| Arc::clone(marker))
+    }
+}
+
 impl Marker {
+    fn take_number(&self) -> i32 {
+        let mut state = self.state.lock();
+        state.next_number += 1;
+        state.is_retired |= state.next_number >= MAX_MARKER_VERSION;
+        state.next_number - 1
+    }
+
     /// Commits a transaction together with a write to the marker, which is at `path` for `client`.
     /// Returns `false` if nothing was committed, and the caller should try again.
+    ///
+    /// `reservation` must be empty, or for this marker.
     async fn commit(
-        &self,
+        self: &Arc<Self>,
         client: &Client,
         path: &ZPathBuf,
+        reservation: &mut MarkerReservation,
         build: impl Fn(&mut Multi<'_>),
     ) -> Result<bool, Error> {
-        let (number, is_created) = {
-            let mut state = self.state.lock();
-            state.next_number += 1;
-            state.is_retired |= state.next_number >= MAX_MARKER_VERSION;
-            (state.next_number - 1, state.is_created)
-        };
-        let was_sent = AtomicBool::new(false);
+        let reserved = reservation.0.take().map(|(_, number)| number);
+        let number = reserved.unwrap_or_else(|| self.take_number());
+        let attempts = AtomicU32::new(reserved.is_some().into());
+        let was_resent = || attempts.load(Ordering::Relaxed) > 1;
         let with_marker = |multi: &mut Multi<'_>| {
+            attempts.fetch_add(1, Ordering::Relaxed);
             // The caller's operations go first, because they may create the marker's parent.
             build(multi);
             match number {
                 0 => {
                     multi.create(path, "").mode(CreateMode::Ephemeral);
                     // Record this now, because the caller may cancel the retry.
-                    if was_sent.swap(true, Ordering::Relaxed) {
-                        self.state.lock().was_create_resent = true;
-                    }
+                    self.state.lock().was_create_resent |= was_resent();
                 }
                 _ => {
                     multi.set_data(path, "").version(number - 1);
@@ -277,9 +298,34 @@ impl Marker {
         let proof = CommitProof::Version {
             path,
             version: number,
-            is_created,
+            is_created: self.state.lock().is_created,
         };
-        let result = commit(client, with_marker, proof).await;
+        let is_unusable = |failed: &MultiError| {
+            // The marker's operation is the last one.
+            let is_last = |index| index + 1 == failed.codes().len();
+            number > 0 && failed.failed_index().is_some_and(is_last)
+        };
+
+        let mut retries = 0;
+        let result = loop {
+            let failed = match commit(client, &with_marker, proof).await {
+                Err(failed) if was_resent() && failed.error().outcome() == Outcome::NotDone => {
+                    failed
+                }
+                result => break result,
+            };
+            match proof.outcome(client).await {
+                // The lost attempt has committed since the last check.
+                Ok(Outcome::Done) => break Ok(None),
+                // The retry has overtaken an earlier transaction. With another marker, it would not
+                // stop the lost attempt.
+                Ok(Outcome::NotDone) if is_unusable(&failed) && retries < MAX_REORDERED_RETRIES => {
+                    retries += 1;
+                }
+                _ => break Err(failed),
+            }
+        };
+
         let mut state = self.state.lock();
         let Err(failed) = result else {
             state.is_created = true;
@@ -287,10 +333,12 @@ impl Marker {
         };
         let error = failed.error();
         let is_not_done = error.outcome() == Outcome::NotDone;
-        // The marker's operation is the last one.
-        let is_last = |index| index + 1 == failed.codes().len();
-        let is_unusable = number > 0 && failed.failed_index().is_some_and(is_last);
-        if is_not_done && !is_unusable && state.next_number == number + 1 {
+        let is_unusable = is_unusable(&failed);
+        let is_number_free = is_not_done && !is_unusable;
+        if is_number_free && was_resent() {
+            state.is_retired = true;
+            reservation.0 = Some((Arc::clone(self), number));
+        } else if is_number_free && state.next_number == number + 1 {
             // Nothing depends on this number, so it can be used again.
             state.next_number = number;
         } else {
@@ -362,7 +410,8 @@ impl CommitMarkers {
     ///
     /// If the future is dropped, the transaction may or may not commit.
     pub(crate) async fn commit(&self, build: impl Fn(&mut Multi<'_>)) -> Result<(), Error> {
-        self.commit_fenced(None, build).await.map(drop)
+        let reservation = &mut MarkerReservation::default();
+        self.commit_fenced(None, reservation, build).await.map(drop)
     }
 
     /// Like [`commit`](Self::commit), but first checks that the parent of the marker nodes has not
@@ -373,9 +422,12 @@ impl CommitMarkers {
     ///
     /// The check is atomic with the commit, because the transaction writes to a marker under that
     /// parent. If the parent has been deleted, the marker has been deleted too, so the write fails.
+    ///
+    /// All calls with one `reservation` must have the same `parent_czxid`.
     pub(crate) async fn commit_fenced(
         &self,
         parent_czxid: Option<Zxid>,
+        reservation: &mut MarkerReservation,
         build: impl Fn(&mut Multi<'_>),
     ) -> Result<bool, Error> {
         let _permit = self.pool.admit().await;
@@ -389,7 +441,8 @@ impl CommitMarkers {
                 .await?;
                 continue;
             };
-            let marker = self.take_marker(session);
+            let reserved = reservation.marker(session);
+            let marker = reserved.unwrap_or_else(|| self.take_marker(session));
             let client = self.client.with_session(marker.session);
             let path = self.parent.join(marker.path.name().unwrap_or_default());
             let path = path.expect("the name comes from a valid path");
@@ -403,7 +456,7 @@ impl CommitMarkers {
                     Err(error) => return Err(error),
                 }
             }
-            if marker.commit(&client, &path, &build).await? {
+            if marker.commit(&client, &path, reservation, &build).await? {
                 return Ok(true);
             }
         }
@@ -454,11 +507,13 @@ impl CommitMarkers {
     async fn attach(
         &self,
         client: &Client,
-        marker: &Marker,
+        marker: &Arc<Marker>,
         path: &ZPathBuf,
     ) -> Result<bool, Error> {
         let is_created = marker.state.lock().is_created;
-        if !is_created && !marker.commit(client, path, |_| {}).await? {
+        // This transaction writes only the marker, so it does no harm if it commits late.
+        let reservation = &mut MarkerReservation::default();
+        if !is_created && !marker.commit(client, path, reservation, |_| {}).await? {
             return Ok(false);
         }
         let parent = client.exists(&self.parent).send().await?;

@@ -3,19 +3,22 @@
 //! That can happen on Apache ZooKeeper, but not on our server, so the proxy emulates it with
 //! [`RequestFate::Late`].
 
+use std::pin::{Pin, pin};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use testkit::log::{Level, LogCapture};
 use testkit::proxy::{Direction, HEARTBEAT, Proxy, RequestFate};
 use tests::recipe::LockKind;
-use tests::recipe_support::queues::queue_at;
+use tests::recipe_support::queues::{drain, queue_at};
 use tests::recipe_support::{TICK, child_names, create, fails, ok, simulate};
 use tests::server::TestServer;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
 use zk_client::{Client, CreateMode, OpCode};
-use zk_recipes::InterProcessMutex;
 use zk_recipes::atomic::DistributedAtomicLong;
+use zk_recipes::queues::Put;
+use zk_recipes::{DistributedQueue, InterProcessMutex};
 
 const PATH: &str = "/recipe";
 const WARNING: &str = "create committed late";
@@ -73,6 +76,33 @@ impl Fixture {
             self.proxy.release_late_request();
         };
         tokio::join!(biased; release, call).1
+    }
+
+    /// Polls `call` until it has sent the `nth` request with opcode `op`.
+    async fn poll_until_request(&self, call: impl Future, op: OpCode, nth: usize) {
+        tokio::select! {
+            biased;
+            () = self.proxy.before_request(op, nth, async {}) => {}
+            _ = call => panic!("the call should still be running"),
+        }
+    }
+
+    /// Starts one more put than a client has markers, so the first and the last share one. All of
+    /// them are lost, and the last is late.
+    async fn lose_puts<'q>(&self, queue: &'q DistributedQueue) -> Vec<Pin<Box<Put<'q>>>> {
+        const PUTS: usize = 33;
+        create(&self.client, QUEUE_MARKERS, "").await;
+        self.proxy.discard(|op| op == OpCode::MULTI);
+        self.hold(OpCode::MULTI, PUTS);
+        let mut puts = Vec::new();
+        for number in 0..PUTS {
+            let mut put = Box::pin(queue.put(number.to_string()));
+            assert!(timeout(Duration::ZERO, &mut put).await.is_err());
+            puts.push(put);
+        }
+        sleep(SETTLE).await;
+        self.proxy.heal();
+        puts
     }
 
     /// Cancels an acquire whose create is late, while the client is disconnected.
@@ -284,11 +314,8 @@ async fn late_put_is_not_applied_if_its_retry_is_canceled() {
     create(&fixture.client, QUEUE_MARKERS, "").await;
     fixture.hold(OpCode::MULTI, 1);
     let queue = queue_at(&fixture.client, PATH);
-    tokio::select! {
-        biased;
-        () = fixture.proxy.before_request(OpCode::MULTI, 2, async {}) => {}
-        result = queue.put("job") => panic!("unexpected {result:?}"),
-    }
+    let put = queue.put("job");
+    fixture.poll_until_request(put, OpCode::MULTI, 2).await;
     drop(queue);
     fixture.commit_late().await;
     assert_eq!(fixture.child_count(PATH).await, 1);
@@ -308,6 +335,48 @@ async fn put_that_commits_just_before_its_retry_is_applied_once() {
         ok(fixture.commit_late_before_retry(queue.put("job"))).await;
         assert_eq!(fixture.child_count(PATH).await, earlier_puts + 1);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn put_does_not_use_marker_of_late_put_that_is_creating_its_parent() {
+    let fixture = Fixture::start().await;
+    let queue = queue_at(&fixture.client, PATH);
+    fixture.hold(OpCode::MULTI, 1);
+    let mut first = pin!(queue.put("first"));
+    let create_parent = fixture.poll_until_request(&mut first, OpCode::CREATE_CONTAINER, 1);
+    create_parent.await;
+    fixture.commit_late().await;
+
+    // With the same marker, this put would take the late commit for its own.
+    let proxy = &fixture.proxy;
+    proxy.disconnect_at_request(OpCode::MULTI, 1, RequestFate::Withheld);
+    ok(queue.put("second")).await;
+    ok(first).await;
+    assert_eq!(drain(&mut queue.consume(), 2).await, ["first", "second"]);
+    assert_eq!(fixture.child_count(PATH).await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_put_is_not_applied_if_retries_on_shared_marker_are_reordered() {
+    let fixture = Fixture::start().await;
+    let queue = queue_at(&fixture.client, PATH);
+    let mut puts = fixture.lose_puts(&queue).await;
+    let count = puts.len();
+    // The first retry of the last put fails, because the first put has not committed.
+    let last = puts.last_mut().unwrap();
+    fixture.poll_until_request(last, OpCode::MULTI, 2).await;
+    join_all(puts.into_iter().map(ok)).await;
+    fixture.commit_late().await;
+    assert_eq!(fixture.child_count(PATH).await, count);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_put_succeeds_if_earlier_put_on_shared_marker_is_canceled() {
+    let fixture = Fixture::start().await;
+    let queue = queue_at(&fixture.client, PATH);
+    let last = fixture.lose_puts(&queue).await.pop().unwrap();
+    ok(last).await;
+    assert_eq!(fixture.child_count(PATH).await, 1);
 }
 
 fn counter(client: &Client) -> DistributedAtomicLong {
@@ -353,4 +422,15 @@ async fn add_that_commits_just_before_its_retry_is_applied_once() {
     let sum = ok(fixture.commit_late_before_retry(counter.add(1))).await;
     assert_eq!(sum, 3);
     assert_eq!(ok(counter.get()).await, 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_set_of_missing_counter_does_not_overwrite_newer_value() {
+    let fixture = Fixture::start().await;
+    let client = &fixture.client;
+    fixture.hold(OpCode::MULTI, 1);
+    ok(counter(client).set(2)).await;
+    ok(counter(client).set(3)).await;
+    fixture.commit_late().await;
+    assert_eq!(ok(counter(client).get()).await, 3);
 }
