@@ -159,6 +159,9 @@ impl CuratorCache {
     /// Use this before a read that must see the latest data. Each call commits a
     /// [no-op](crate#stale-reads), which every member logs as a transaction, and then syncs.
     ///
+    /// The server reports no changes to a node that this client may no longer read, so such a node
+    /// keeps its cached data.
+    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -180,8 +183,10 @@ impl CuratorCache {
     ///
     /// Cancel safe.
     pub fn sync(&self) -> Operation<'_, ()> {
-        let sync = self.cache.commit_and_sync(&self.client);
-        Operation::read(&self.client, self.path().as_str(), sync)
+        Operation::read(&self.client, self.path().as_str(), async {
+            self.cache.commit_noop(&self.client).await?;
+            self.cache.sync().await
+        })
     }
 
     /// Like [`sync`](Self::sync), but logs no transaction, so the cache can still be stale on Apache

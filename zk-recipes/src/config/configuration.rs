@@ -30,7 +30,7 @@ use crate::cache::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatch
 use crate::error::{Error, ErrorKind};
 use crate::job::describe;
 use crate::operation::{Operation, WriteFlag};
-use crate::session::{ConnectionMonitor, with_unlimited_retry};
+use crate::session::with_unlimited_retry;
 use crate::stream::Changes;
 use crate::znode::commit_marker::{CommitMarkers, MarkerReservation};
 use crate::znode::{MAX_DATA_BYTES, check_limit, create_if_absent, validate_path};
@@ -315,8 +315,9 @@ impl<T> Configuration<T> {
 
     /// Syncs with the server and returns the latest value.
     ///
-    /// The value includes every write that any client completed before this call. By the time this
-    /// method returns, [`get`](Self::get) has been updated too.
+    /// The value includes every write that any client completed before this call, except to a key
+    /// that this client may no longer read. By the time this method returns, [`get`](Self::get) has
+    /// been updated too.
     ///
     /// Each call commits a [no-op](crate#stale-reads), which every member logs as a transaction. A
     /// service typically calls this method once at startup and uses `get` afterward.
@@ -352,11 +353,7 @@ impl<T> Configuration<T> {
 
     /// Makes the cache's next sync bring in every write that has returned on any client.
     async fn commit_noop(&self) -> Result<(), Error> {
-        let client = &self.inner.client;
-        ConnectionMonitor::new(client)
-            .commit_noop(client, self.path())
-            .await
-            .map_err(|error| Error::from_client(self.path(), error))
+        self.inner.tree_cache.commit_noop(&self.inner.client).await
     }
 
     /// Returns a stream that yields the current value and then each new value.

@@ -165,7 +165,9 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
     /// Cancel safe.
     pub fn sync(&self) -> Operation<'_, ()> {
         Operation::read(&self.client, self.path().as_str(), async {
-            self.children.cache().commit_and_sync(&self.client).await?;
+            let cache = self.children.cache();
+            cache.commit_noop(&self.client).await?;
+            cache.sync().await?;
             self.children.snapshot().await;
             Ok(())
         })

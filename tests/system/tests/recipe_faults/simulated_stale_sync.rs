@@ -11,7 +11,7 @@ use tests::recipe_fixture::LONG_SESSION;
 use tests::recipe_support::queues::{next_delivery, queue_at};
 use tests::recipe_support::{
     TICK, anyone, assert_kind, assert_times_out, child_names, create, fails, ok, simulate,
-    unreadable, wait_disconnected,
+    start_outage, unreadable, wait_disconnected,
 };
 use tests::server::Connect as _;
 use tokio::time::{sleep, timeout};
@@ -281,6 +281,16 @@ async fn sync_of_closed_cache_fails_without_waiting_for_server() {
     ok(cache.close()).await;
     proxy.blackhole(true);
     assert_kind!(fails(cache.sync()).await, Closed);
+}
+
+#[tokio::test(start_paused = true)]
+async fn fetch_latest_fails_as_soon_as_client_closes_during_outage() {
+    let (client, proxy) = start().await;
+    let config = Configuration::<BTreeMap<String, u8>>::start(&client, PATH).unwrap();
+    start_outage(&client, &proxy).await;
+    let fetch = timeout(TICK, fails(config.fetch_latest()));
+    let (fetched, _) = tokio::join!(biased; fetch, client.close());
+    assert_kind!(fetched.unwrap(), Closed);
 }
 
 #[tokio::test(start_paused = true)]

@@ -194,14 +194,15 @@ impl TreeCache {
         while status.changed().await.is_ok() {}
     }
 
-    /// Waits until the cache reflects every change committed before this call.
+    /// Commits a no-op, so that the next [`sync`](Self::sync) brings in every write that has returned
+    /// on any client. Like a sync, this fails as soon as the cache fails or is closed.
     ///
-    /// This commits a no-op through `client`, which must be the cache's client.
+    /// `client` must be the cache's client or a view of it.
     ///
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub(crate) async fn commit_and_sync(&self, client: &Client) -> Result<(), Error> {
+    pub(crate) async fn commit_noop(&self, client: &Client) -> Result<(), Error> {
         let client = with_unlimited_retry(client);
         let path = self.watcher.path.as_path();
         let committed = tokio::select! {
@@ -209,8 +210,7 @@ impl TreeCache {
             failure = self.watcher.wait_error() => return Err(failure),
             committed = self.watcher.connection.commit_noop(&client, path) => committed,
         };
-        committed.map_err(|error| Error::from_client(path, error))?;
-        self.sync().await
+        committed.map_err(|error| Error::from_client(path, error))
     }
 
     /// Waits until the cache is as recent as a read after a sync. On Apache ZooKeeper, that can
