@@ -220,6 +220,7 @@ async fn attempt(client: &Client, job: &Job) -> Result<(), Error> {
             for path in delete_ephemerals(client, parent, *id).await? {
                 tracing::warn!(
                     %path,
+                    session_id = %client.session_id(),
                     "deleted an unused ephemeral node whose create committed late, after a \
                      reconnect; it may have blocked a lock or an election until now"
                 );

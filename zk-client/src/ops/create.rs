@@ -201,9 +201,9 @@ impl<'a> Create<'a> {
     /// worker looks for the node and deletes it.
     ///
     /// On Apache ZooKeeper, a create that was lost with its connection can still commit after that
-    /// search. If the node is ephemeral, the worker therefore searches again after the session
-    /// timeout or 30 seconds, whichever is longer, and deletes the extra node. An extra persistent
-    /// node remains.
+    /// search, for up to `syncLimit` ticks. An ephemeral create is therefore retried with a new
+    /// UUID. After the session timeout or 30 seconds, whichever is longer, the worker deletes any
+    /// node with the old one. An extra persistent sequential node remains.
     #[doc(alias = "withProtection")]
     pub fn protected(mut self) -> Self {
         self.protection = Some(protected::random_id());
