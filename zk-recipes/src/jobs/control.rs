@@ -11,7 +11,7 @@ use crate::operation::{Operation, WriteFlag};
 use crate::session::backoff::ConflictBackoff;
 use crate::session::with_unlimited_retry;
 use crate::znode::check_unused;
-use crate::znode::commit_marker::CommitMarkers;
+use crate::znode::commit_marker::{CommitMarkers, MarkerReservation};
 
 /// Pauses, resumes and triggers a job, or skips its backlog, from any process.
 ///
@@ -198,7 +198,8 @@ impl JobControl {
                 let request = Request { kind, zxid, time };
                 let due = accept(&mut control, status, request).map_err(refusal)?;
                 flag.set();
-                let commit = markers.commit(|multi| {
+                let reservation = &mut MarkerReservation::default();
+                let commit = markers.commit(reservation, |multi| {
                     multi.set_data(path, encode(&control)).version(stat.version);
                 });
                 commit.await?;

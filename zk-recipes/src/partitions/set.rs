@@ -9,7 +9,7 @@ use crate::error::{Error, ErrorKind, PartitionError};
 use crate::operation::{Operation, WriteFlag};
 use crate::session::backoff::ConflictBackoff;
 use crate::session::with_unlimited_retry;
-use crate::znode::commit_marker::CommitMarkers;
+use crate::znode::commit_marker::{CommitMarkers, MarkerReservation};
 use crate::znode::{check_unused, read_readable_children};
 
 /// The partitions of a group that [stores](super::Partitioner::builder_with_stored_set) them in
@@ -190,7 +190,8 @@ impl PartitionSet {
             flag.set();
             let result = match version {
                 Some(version) => {
-                    let commit = markers.commit(|multi| {
+                    let reservation = &mut MarkerReservation::default();
+                    let commit = markers.commit(reservation, |multi| {
                         multi.set_data(set, data.clone()).version(version);
                     });
                     commit.await

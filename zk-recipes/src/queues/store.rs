@@ -155,8 +155,7 @@ impl ItemStore {
                 .is_some_and(|(head, _)| parent.as_str() == head)
         };
         loop {
-            let commit = self.commit_markers.commit_fenced(None, reservation, &build);
-            let mut error = match commit.await {
+            let mut error = match self.commit_markers.commit(reservation, &build).await {
                 Err(error) if error.path().is_some_and(is_marker) => error,
                 // The session has no room for a marker. Do not fail for that, because the
                 // transaction may be putting back the only copy of an item.
@@ -165,7 +164,7 @@ impl ItemStore {
                 {
                     return commit_unmarked(&self.client, build).await;
                 }
-                result => return result.map(drop),
+                result => return result,
             };
             // The marker caused the failure. Create its parent if that is missing.
             if error.is_no_node() {

@@ -409,8 +409,11 @@ impl CommitMarkers {
     /// # Cancellation
     ///
     /// If the future is dropped, the transaction may or may not commit.
-    pub(crate) async fn commit(&self, build: impl Fn(&mut Multi<'_>)) -> Result<(), Error> {
-        let reservation = &mut MarkerReservation::default();
+    pub(crate) async fn commit(
+        &self,
+        reservation: &mut MarkerReservation,
+        build: impl Fn(&mut Multi<'_>),
+    ) -> Result<(), Error> {
         self.commit_fenced(None, reservation, build).await.map(drop)
     }
 
