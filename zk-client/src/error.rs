@@ -27,8 +27,8 @@ pub(crate) use display::MethodName;
 pub enum Outcome {
     /// The operation did not take effect and never will.
     ///
-    /// There is one exception, on Apache ZooKeeper. If an attempt lost its reply, and the client then
-    /// found that it had not been applied, a stalled follower can still make it commit late.
+    /// There is one exception, on Apache ZooKeeper. If an attempt lost its reply, and the client
+    /// then found that it had not been applied, a stalled follower can still make it commit late.
     NotDone,
     /// The operation may have taken effect, or may take effect later.
     ///

@@ -172,8 +172,8 @@
 //!   that a comparison failed or that there is nothing to delete.
 //!
 //! A coordinator's `unfinished` and the status of jobs and partitions only
-//! [sync](zk_client::Client::sync). On Apache ZooKeeper, a sync involves no quorum, so it can miss a
-//! write if the leader is busy or has just been replaced.
+//! [sync](zk_client::Client::sync). On Apache ZooKeeper, a sync involves no quorum, so it can miss
+//! a write if the leader is busy or has just been replaced.
 //!
 //! Plain queries, such as `get`, `peek`, `leader` and `participants`, do neither, and their
 //! documentation says so. If such a read must not be stale, first commit a
@@ -184,9 +184,9 @@
 //!
 //! Every acquire method is cancel safe. Its future can be dropped at any await point, for example
 //! by `select!`, a timeout or a task abort. Doing so does not leak nodes, watches or tasks, even if
-//! connections or replies were lost. On Apache ZooKeeper, a create that was lost with its connection
-//! can commit late. Its node is deleted after the session timeout or 30 seconds, whichever is
-//! longer.
+//! connections or replies were lost. On Apache ZooKeeper, a create that was lost with its
+//! connection can commit late. Its node is deleted after the session timeout or 30 seconds,
+//! whichever is longer.
 //!
 //! Streams, queue consumers and waits keep their progress when a call is canceled, so a `select!`
 //! loop can call them again on each iteration. Calls that queue for a lock, run a selector or enter

@@ -189,8 +189,8 @@ impl CuratorCache {
         })
     }
 
-    /// Like [`sync`](Self::sync), but logs no transaction, so the cache can still be stale on Apache
-    /// ZooKeeper.
+    /// Like [`sync`](Self::sync), but logs no transaction, so the cache can still be stale on
+    /// Apache ZooKeeper.
     #[cfg(any(feature = "jobs", feature = "partitions"))]
     pub(crate) fn sync_without_commit(&self) -> Operation<'_, ()> {
         Operation::read(&self.client, self.path().as_str(), self.cache.sync())

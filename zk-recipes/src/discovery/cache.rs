@@ -152,8 +152,8 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
 
     /// Waits until the cache reflects every change that any client made before this call.
     ///
-    /// Each call commits a [no-op](crate#stale-reads), which every member logs as a transaction, and
-    /// then syncs.
+    /// Each call commits a [no-op](crate#stale-reads), which every member logs as a transaction,
+    /// and then syncs.
     ///
     /// # Errors
     ///

@@ -194,8 +194,8 @@ impl TreeCache {
         while status.changed().await.is_ok() {}
     }
 
-    /// Commits a no-op, so that the next [`sync`](Self::sync) brings in every write that has returned
-    /// on any client. Like a sync, this fails as soon as the cache fails or is closed.
+    /// Commits a no-op, so that the next [`sync`](Self::sync) brings in every write that has
+    /// returned on any client. Like a sync, this fails as soon as the cache fails or is closed.
     ///
     /// `client` must be the cache's client or a view of it.
     ///
