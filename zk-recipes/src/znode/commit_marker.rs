@@ -334,11 +334,12 @@ impl Marker {
         let error = failed.error();
         let is_not_done = error.outcome() == Outcome::NotDone;
         let is_unusable = is_unusable(&failed);
-        let is_number_free = is_not_done && !is_unusable;
-        if is_number_free && was_resent() {
+        let can_reuse_number = is_not_done && !is_unusable;
+        if can_reuse_number && was_resent() {
+            // The lost attempt may still commit, so only this transaction can use the number.
             state.is_retired = true;
             reservation.0 = Some((Arc::clone(self), number));
-        } else if is_number_free && state.next_number == number + 1 {
+        } else if can_reuse_number && state.next_number == number + 1 {
             // Nothing depends on this number, so it can be used again.
             state.next_number = number;
         } else {
