@@ -118,8 +118,8 @@ pub trait ClientExt {
     fn flush_background_deletes(&self, parent: ZPath<'_>) -> impl Future<Output = ()> + Send;
 
     /// Commits a transaction that changes nothing. Later reads then see every write that had
-    /// returned to any client, and every earlier write of this session. The exception is a write
-    /// that was lost with its connection, which can still commit late on Apache ZooKeeper.
+    /// returned to any client, and every earlier write of this session, unless a write that was
+    /// lost with its connection commits late.
     ///
     /// Unlike a [`sync`](Client::sync), this also holds on Apache ZooKeeper, but every member logs
     /// the transaction. `path` is the node that the caller will read, and only appears in errors.

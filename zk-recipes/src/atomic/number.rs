@@ -218,7 +218,7 @@ macro_rules! atomic_number {
 }
 
 atomic_number! {
-    /// A 64-bit counter that is shared between clients. Each update is applied exactly once.
+    /// A 64-bit counter that is shared between clients. A lost reply does not repeat an update.
     ///
     /// Uses the same node format as Curator's `DistributedAtomicLong`.
     ///
@@ -246,7 +246,7 @@ atomic_number! {
 }
 
 atomic_number! {
-    /// A 32-bit counter that is shared between clients. Each update is applied exactly once.
+    /// A 32-bit counter that is shared between clients. A lost reply does not repeat an update.
     ///
     /// Uses the same node format as Curator's `DistributedAtomicInteger` and as
     /// [`SharedCount`](crate::shared::SharedCount).

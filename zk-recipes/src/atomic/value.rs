@@ -1,4 +1,4 @@
-//! `DistributedAtomicValue`: a byte string with atomic updates that are never applied twice.
+//! `DistributedAtomicValue`: a byte string with atomic updates that survive a lost reply.
 //!
 //! Each update is a multi with two writes. One stores the new value if the node's version has not
 //! changed since it was read. The other updates a *commit marker*, an ephemeral child node that
@@ -63,6 +63,9 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// only if it was not. The update is therefore applied exactly once. The [outcome](Error::outcome)
 /// can remain unknown only if the session ends, the client is closed or the [operation](Operation)
 /// gives up before that check completes.
+///
+/// There is one exception, on Apache ZooKeeper. If a stalled follower makes the lost update commit
+/// late, and the session ends during the retry, the update can be applied twice.
 ///
 /// The check relies on a *commit marker*, which is an ephemeral child node named `commit-<uuid>`.
 /// The marker exists until this value and its clones are dropped, or until it is no longer among
