@@ -158,6 +158,23 @@ async fn later_registration_takes_over_duplicate_id() {
     ok(first.unregister()).await;
 }
 
+/// The node's owner is a session, so it does not tell two registrations of one client apart.
+#[tokio::test]
+async fn registration_restores_node_that_its_predecessor_in_the_same_session_deleted() {
+    let (fixture, client) = setup("discovery-one-session").await;
+    let discovery = discovery(&fixture, &client);
+    let first = register(&discovery, instance("ada")).await;
+    let mut successor = instance("ada");
+    successor.port = Some(9090);
+    let _second = register(&discovery, successor.clone()).await;
+    ok(first.unregister()).await;
+    let is_restored = async || {
+        let found = discovery.instance("web", "ada").await.unwrap();
+        found.as_ref() == Some(&successor)
+    };
+    wait_for("the successor is registered again", is_restored).await;
+}
+
 /// Simulates a restarted process that takes over its old node and writes the same data.
 #[tokio::test]
 async fn instance_that_reregisters_with_same_data_is_reported_as_changed() {
@@ -350,8 +367,9 @@ async fn provider_skips_disabled_filtered_and_down_instances() {
     ok(registrations["ada"].update(second)).await;
     ok(web.cache().sync()).await;
     assert_eq!(ids(&web.instances().await.unwrap()), ["ben"]);
-    // A new registration under the same id is not considered down.
-
+    // A new registration under the same id is not considered down. The old one goes first, because
+    // it would delete the node of its successor in the same session.
+    ok(registrations.remove("ada").unwrap().unregister()).await;
     let again = ServiceInstance::builder("web").id("ada").port(9090).build();
     registrations.insert("ada", register(&discovery, again).await);
     ok(web.cache().sync()).await;
