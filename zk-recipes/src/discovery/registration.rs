@@ -85,7 +85,7 @@ impl<T: Serialize> ServiceRegistration<T> {
     /// * [`Serialize`](ErrorKind::Serialize) if the payload cannot be serialized as JSON.
     /// * [`TakenOver`](ErrorKind::TakenOver) if another process has registered a dynamic instance
     ///   with this id, before or during the call. The new data is still used if this process
-    ///   registers again.
+    ///   registers again, so the [outcome](Error::outcome) is `Unknown`.
     /// * The errors of [`PersistentNode::set_data`](crate::nodes::PersistentNode::set_data).
     ///
     /// # Cancellation

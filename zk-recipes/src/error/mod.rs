@@ -146,7 +146,8 @@ pub enum ErrorKind {
     /// A service instance was not updated, because another process has registered the same id.
     ///
     /// The registration uses the new data if it registers again, which it does once the other
-    /// process's node is gone. See [`NodeState::TakenOver`](crate::nodes::NodeState::TakenOver).
+    /// process's node is gone. The outcome is therefore always [`Unknown`](Outcome::Unknown). See
+    /// [`NodeState::TakenOver`](crate::nodes::NodeState::TakenOver).
     #[cfg(feature = "discovery")]
     TakenOver,
     /// A different kind of recipe is already using the path.

@@ -117,17 +117,16 @@ impl ManagedNode {
     pub(crate) fn set_data_unless_taken_over(&self, data: Bytes) -> Operation<'_, ()> {
         let taken_over = async {
             let mut state = self.watcher.state();
-            let mut outcome = Outcome::NotDone;
             while state != NodeState::TakenOver {
                 if state == NodeState::Closed {
                     // The write fails with its own error.
                     return std::future::pending().await;
                 }
-                // The write may reach our node before the takeover, and lose its reply.
-                outcome = Outcome::Unknown;
                 state = self.watcher.next_state(Some(&state)).await;
             }
-            Error::new(self.path.as_str(), ErrorKind::TakenOver).with_outcome(outcome)
+            // The data is published if the node is created again. It may also have reached our
+            // node before the takeover.
+            Error::new(self.path.as_str(), ErrorKind::TakenOver).with_outcome(Outcome::Unknown)
         };
         Operation::detached(&self.client, self.path.as_str(), async {
             tokio::select! {

@@ -389,7 +389,8 @@ fn pending_and_new_updates_fail_after_takeover_and_their_data_is_used_later() {
         assert_eq!(old.state(), NodeState::TakenOver);
         let error = fails(old.update(instance("ada", 4))).await;
         assert!(matches!(error.kind(), ErrorKind::TakenOver), "{error}");
-        assert_eq!(error.outcome(), Outcome::NotDone);
+        // The data is published below, so the update must not count as `NotDone`.
+        assert_eq!(error.outcome(), Outcome::Unknown);
         network.reconnect();
 
         let provider = fleet.gateway.provider(Duration::ZERO).await;
