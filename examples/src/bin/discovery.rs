@@ -28,8 +28,8 @@ const SERVICES: &str = "/examples/services";
 /// The timeout for the whole example.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The provider keeps offering instances if all of them fail, so retries need a limit. This one
-/// allows for two dead instances, each of which is skipped after two errors.
-const MAX_ATTEMPTS: usize = 5;
+/// allows for two dead instances, each of which is skipped after five errors.
+const MAX_ATTEMPTS: usize = 11;
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
@@ -126,7 +126,7 @@ async fn call(greeter: &ServiceProvider) -> Result<String, BoxError> {
             Ok(other) => return Err(format!("{other} responded instead of {}", instance.id).into()),
             Err(error) => {
                 println!("call to {} failed: {error}", instance.id);
-                // After two errors in a row, the provider temporarily skips this instance.
+                // After five errors in a row, the provider temporarily skips this instance.
                 greeter.note_error(&instance);
             }
         }

@@ -172,6 +172,13 @@ impl<T> Snapshot<T> {
         renumber(chunks, first);
     }
 
+    /// Returns an iterator over the node names, in order.
+    #[cfg(feature = "discovery")]
+    pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
+        let entries = self.chunks.iter().flat_map(|chunk| chunk.entries.iter());
+        entries.map(|entry| entry.node.name())
+    }
+
     /// Returns the entries for which `keep` returns `true`.
     #[cfg(any(feature = "discovery", test))]
     pub(crate) fn filter(&self, mut keep: impl FnMut(&T) -> bool) -> Self {

@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
@@ -40,7 +39,7 @@ type Filter<T> = Box<dyn Fn(&ServiceInstance<T>) -> bool + Send + Sync>;
 /// if let Some(instance) = web.instance().await? {
 ///     match call(&instance).await {
 ///         Ok(()) => web.note_success(&instance),
-///         // Two errors in a row mark the instance as down for a while.
+///         // Five errors in a row mark the instance as down for a while.
 ///         Err(_) => web.note_error(&instance),
 ///     }
 /// }
@@ -76,10 +75,37 @@ impl Drop for AbortOnDrop {
 /// The state that a provider uses to pick instances. All clones of the provider share it.
 struct Selector<T> {
     strategy: Box<dyn ProviderStrategy<T>>,
+    /// Replaces `strategy` while the marks are ignored. Errors then no longer change the
+    /// candidates, so a strategy that prefers one instance would send every retry to it.
+    rotation: RoundRobinStrategy,
     filters: Vec<Filter<T>>,
     state: Mutex<State<T>>,
-    /// Whether the last pick was among instances that are marked as down.
-    is_ignoring_marks: AtomicBool,
+    /// The condition at the last pick, so that only changes are logged.
+    logged: Mutex<Condition>,
+}
+
+/// The instances to pick from.
+struct Selection<T> {
+    instances: Instances<T>,
+    condition: Condition,
+}
+
+/// What the instances of a [`Selection`] have in common.
+#[derive(Clone, Copy, Default)]
+struct Condition {
+    availability: Availability,
+    /// Whether the instances are marked as down.
+    is_ignoring_marks: bool,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Availability {
+    /// At least one of the instances is registered.
+    #[default]
+    Registered,
+    /// Only the removal delay keeps the instances.
+    OnlyDelayed,
+    Empty,
 }
 
 /// The instances that are enabled and not down, updated incrementally.
@@ -145,6 +171,17 @@ impl<T> Candidates<T> {
             .binary_search_by(|(id, time)| (id.as_str(), *time).cmp(&key))
             .is_ok()
     }
+
+    fn availability(&self, selected: &Instances<T>) -> Availability {
+        let is_registered = |name| self.registered.get(name).is_some();
+        if selected.is_empty() {
+            Availability::Empty
+        } else if !self.registered.is_empty() && selected.names().any(is_registered) {
+            Availability::Registered
+        } else {
+            Availability::OnlyDelayed
+        }
+    }
 }
 
 impl<T> Selector<T> {
@@ -174,6 +211,17 @@ impl<T> Selector<T> {
         }
         let is_marked = !marked.is_empty();
         (marked, is_marked)
+    }
+
+    fn pick(&self, selection: &Selection<T>) -> Option<Arc<ServiceInstance<T>>> {
+        let instances = &selection.instances;
+        if instances.is_empty() {
+            None
+        } else if selection.condition.is_ignoring_marks {
+            Some(Arc::clone(self.rotation.choose(instances)))
+        } else {
+            Some(Arc::clone(self.strategy.choose(instances)))
+        }
     }
 }
 
@@ -216,7 +264,8 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProvider<T> {
     /// Picks an instance, or returns `None` if no enabled instance passes the filters.
     ///
     /// This skips instances that are [marked as down](Self::note_error). If all of them are, it
-    /// picks one anyway, so limit the number of times that you retry a call.
+    /// picks each in turn, whatever the strategy, so limit the number of times that you retry a
+    /// call.
     ///
     /// The first call waits for the cache's initial load. Later calls return immediately, even
     /// while the client is disconnected.
@@ -236,10 +285,8 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProvider<T> {
     /// Cancel safe.
     #[doc(alias = "getInstance")]
     pub fn instance(&self) -> Operation<'_, Option<Arc<ServiceInstance<T>>>> {
-        self.instances().and_then(|available| {
-            let pick = || Arc::clone(self.selector.strategy.choose(&available));
-            Ok((!available.is_empty()).then(pick))
-        })
+        self.selection()
+            .and_then(|selection| Ok(self.selector.pick(&selection)))
     }
 
     /// Returns all instances that [`instance`](Self::instance) can pick from, sorted by id.
@@ -255,14 +302,16 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProvider<T> {
     /// Cancel safe.
     #[doc(alias = "getAllInstances")]
     pub fn instances(&self) -> Operation<'_, Instances<T>> {
-        Operation::read(
-            &self.cache.client,
-            self.cache.path().as_str(),
-            self.available(),
-        )
+        self.selection()
+            .and_then(|selection| Ok(selection.instances))
     }
 
-    async fn available(&self) -> Result<Instances<T>, Error> {
+    fn selection(&self) -> Operation<'_, Selection<T>> {
+        let path = self.cache.path().as_str();
+        Operation::read(&self.cache.client, path, self.select())
+    }
+
+    async fn select(&self) -> Result<Selection<T>, Error> {
         self.cache.wait_loaded().await?;
         let candidates = {
             // Read the cache under the lock. An older snapshot from a concurrent pick would look
@@ -270,26 +319,50 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProvider<T> {
             let mut state = self.selector.state.lock();
             state.update(self.cache.instances(), Instant::now())
         };
-        let (available, is_ignoring_marks) = self.selector.select(&candidates);
-        self.log_ignoring_marks(is_ignoring_marks, available.len());
-        Ok(available)
+        let (instances, is_ignoring_marks) = self.selector.select(&candidates);
+        let condition = Condition {
+            availability: candidates.availability(&instances),
+            is_ignoring_marks,
+        };
+        self.log_changes(condition, instances.len(), candidates.registered.len());
+        Ok(Selection {
+            instances,
+            condition,
+        })
     }
 
-    fn log_ignoring_marks(&self, is_ignoring: bool, instances: usize) {
-        let flag = &self.selector.is_ignoring_marks;
-        if flag.swap(is_ignoring, Ordering::Relaxed) == is_ignoring {
-            return;
-        }
+    fn log_changes(&self, new: Condition, instances: usize, registered: usize) {
+        let old = std::mem::replace(&mut *self.selector.logged.lock(), new);
         let path = self.cache.path();
-        if is_ignoring {
+        if new.availability != old.availability {
+            match new.availability {
+                Availability::Empty => tracing::warn!(
+                    %path,
+                    registered,
+                    "the service has no available instance; any registered ones are disabled or \
+                     filtered out"
+                ),
+                Availability::OnlyDelayed => tracing::warn!(
+                    %path,
+                    instances,
+                    registered,
+                    "every available instance of the service has left the registry; using them \
+                     until their removal delay ends"
+                ),
+                Availability::Registered => tracing::info!(
+                    %path,
+                    instances,
+                    "a registered instance of the service is available again"
+                ),
+            }
+        }
+        if new.is_ignoring_marks && !old.is_ignoring_marks {
             tracing::warn!(
                 %path,
                 instances,
                 "every instance of the service is marked as down; ignoring the marks"
             );
-        } else if instances == 0 {
-            tracing::warn!(%path, "no longer ignoring the down marks, because no instance is left");
-        } else {
+        } else if old.is_ignoring_marks && !new.is_ignoring_marks && instances > 0 {
             tracing::info!(%path, instances, "no longer ignoring the down marks of the service");
         }
     }
@@ -366,6 +439,9 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProviderBuilder<T> {
     }
 
     /// Sets the strategy for picking an instance. Defaults to round robin.
+    ///
+    /// While every instance is marked as down, the provider uses round robin instead, so that a
+    /// retry reaches another instance.
     #[doc(alias = "providerStrategy")]
     pub fn strategy(mut self, strategy: impl ProviderStrategy<T> + 'static) -> Self {
         self.strategy = Box::new(strategy);
@@ -447,6 +523,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProviderBuilder<T> {
         let cache = self.discovery.cache(&self.name)?;
         let selector = Arc::new(Selector {
             strategy: self.strategy,
+            rotation: RoundRobinStrategy::default(),
             filters: self.filters,
             state: Mutex::new(State {
                 errors: DownInstances::new(self.policy),
@@ -455,7 +532,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProviderBuilder<T> {
                 down: Arc::default(),
                 usable: Instances::default(),
             }),
-            is_ignoring_marks: AtomicBool::new(false),
+            logged: Mutex::default(),
         });
         let follower = (!self.removal_delay.is_zero()).then(|| {
             let task = tokio::spawn(follow_removals(cache.clone(), Arc::clone(&selector)));

@@ -70,6 +70,9 @@ impl<T> ProviderStrategy<T> for RandomStrategy {
 /// Instances are compared by id. When the current instance becomes unavailable, an inner strategy
 /// picks a new one. For example, `StickyStrategy::new(RandomStrategy)` picks a random instance and
 /// then keeps using it.
+///
+/// A provider does not use its strategy while every instance is marked as down. It rotates through
+/// them instead.
 #[derive(Debug)]
 pub struct StickyStrategy<S> {
     inner: S,

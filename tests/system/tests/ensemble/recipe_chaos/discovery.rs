@@ -9,7 +9,8 @@ use tests::recipe_support::{fails, ok};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use zk_client::{Client, Outcome};
 use zk_recipes::discovery::{
-    ServiceDiscovery, ServiceInstance, ServiceProvider, ServiceRegistration,
+    RandomStrategy, ServiceDiscovery, ServiceInstance, ServiceProvider, ServiceRegistration,
+    StickyStrategy,
 };
 use zk_recipes::error::ErrorKind;
 use zk_recipes::nodes::NodeState;
@@ -20,6 +21,8 @@ use super::{FAULTS, ensemble_builder, faults, seeds};
 const IDS: [&str; 3] = ["ada", "ben", "cleo"];
 const TICK: Duration = Duration::from_millis(500);
 const SESSION: Duration = Duration::from_secs(4);
+/// The default error threshold of a `DownInstancePolicy`.
+const ERROR_THRESHOLD: usize = 5;
 /// The default timeout of a `DownInstancePolicy`.
 const MARK_DURATION: Duration = Duration::from_secs(30);
 /// Longer than any incident in these tests, including its recovery.
@@ -29,6 +32,9 @@ const SECOND: Duration = Duration::from_secs(1);
 const MARKED: &str = "marked a service instance as down";
 const IGNORING: &str = "ignoring the marks";
 const NOT_IGNORING: &str = "no longer ignoring";
+const NO_INSTANCE: &str = "the service has no available instance";
+const ONLY_DELAYED: &str = "every available instance of the service has left the registry";
+const RECOVERED: &str = "a registered instance of the service is available again";
 const TAKEN_OVER: &str = "another session has a node at the path";
 const RESTORED: &str = "restored an ephemeral node in a new session";
 
@@ -118,8 +124,9 @@ async fn synced(provider: &ServiceProvider) -> Vec<String> {
 async fn mark_down(provider: &ServiceProvider, id: &str) {
     let instances = ok(provider.instances()).await;
     let instance = instances.get(id).unwrap();
-    provider.note_error(instance);
-    provider.note_error(instance);
+    for _ in 0..ERROR_THRESHOLD {
+        provider.note_error(instance);
+    }
 }
 
 /// Makes one call, reports its result, and returns the id of the instance.
@@ -175,7 +182,7 @@ fn only_consecutive_errors_exclude_an_instance() {
             };
             calls_to_crashed += usize::from(call(&provider, is_failure).await == crashed);
         }
-        assert_eq!(calls_to_crashed, 2);
+        assert_eq!(calls_to_crashed, ERROR_THRESHOLD);
         let healthy: Vec<_> = IDS.into_iter().filter(|id| *id != crashed).collect();
         assert_eq!(offered(&provider).await, healthy);
 
@@ -184,6 +191,98 @@ fn only_consecutive_errors_exclude_an_instance() {
         assert_eq!(offered(&provider).await, healthy);
         sleep(MARK_DURATION).await;
         assert_eq!(offered(&provider).await, IDS);
+    });
+}
+
+#[test]
+fn crashed_instance_gets_one_call_per_mark_at_high_and_low_call_rates() {
+    const MARKS: u32 = 4;
+    /// Every hundredth call to a healthy instance fails, and so does the one after it.
+    const BURST_INTERVAL: usize = 100;
+    run_seeded([testkit::seed()], async |seed| {
+        let fleet = Fleet::start(seed).await;
+        for calls_per_second in [1, 500] {
+            let provider = fleet.gateway.provider(Duration::ZERO).await;
+            let mut calls = BTreeMap::<String, usize>::new();
+            for _ in 0..(MARK_DURATION * MARKS).as_secs() {
+                for _ in 0..calls_per_second {
+                    let is_failure = |id: &str| {
+                        let calls = calls.entry(id.to_owned()).or_default();
+                        *calls += 1;
+                        id == "cleo" || *calls % BURST_INTERVAL < 2
+                    };
+                    call(&provider, is_failure).await;
+                }
+                let offered = offered(&provider).await;
+                assert!(offered.starts_with(&["ada".into(), "ben".into()]));
+                sleep(SECOND).await;
+            }
+            let renewals = MARKS as usize - 1;
+            assert_eq!(calls["cleo"], ERROR_THRESHOLD + renewals, "{calls:?}");
+        }
+    });
+}
+
+#[test]
+fn sticky_provider_rotates_only_while_it_ignores_the_marks() {
+    run_seeded([testkit::seed()], async |seed| {
+        let mut fleet = Fleet::start(seed).await;
+        fleet.unregister("cleo").await;
+        let builder = fleet.gateway.discovery.provider("web");
+        let builder = builder.strategy(StickyStrategy::new(RandomStrategy));
+        let provider = builder.start().unwrap();
+        assert_eq!(synced(&provider).await, ["ada", "ben"]);
+
+        // Ada is healthy, but has had a few errors. Ben takes over, and then crashes.
+        mark_down(&provider, "ada").await;
+        let has_crashed = |id: &str| id == "ben";
+        for _ in 0..ERROR_THRESHOLD {
+            assert_eq!(call(&provider, has_crashed).await, "ben");
+        }
+        for _ in 0..100 {
+            let first = call(&provider, has_crashed).await;
+            assert_ne!(call(&provider, has_crashed).await, first);
+        }
+
+        sleep(MARK_DURATION).await;
+        assert_eq!(call(&provider, has_crashed).await, "ben");
+        for _ in 0..100 {
+            assert_eq!(call(&provider, has_crashed).await, "ada");
+        }
+    });
+}
+
+#[test]
+fn provider_logs_each_loss_and_recovery_of_its_instances_once() {
+    run_seeded([testkit::seed()], async |seed| {
+        let mut fleet = Fleet::start(seed).await;
+        let provider = fleet.gateway.provider(DELAY).await;
+        let (log, _guard) = LogCapture::start(Level::INFO);
+        let counts_after_picks = async || {
+            ok(provider.cache().sync()).await;
+            for _ in 0..100 {
+                provider.instance().await.unwrap();
+            }
+            [ONLY_DELAYED, NO_INSTANCE, RECOVERED].map(|text| log.lines_with(text).len())
+        };
+
+        fleet.unregister("ada").await;
+        fleet.unregister("ben").await;
+        assert_eq!(counts_after_picks().await, [0, 0, 0], "{}", log.text());
+        fleet.unregister("cleo").await;
+        assert_eq!(counts_after_picks().await, [1, 0, 0], "{}", log.text());
+        let dan = fleet.gateway.register(instance("dan", 1)).await;
+        assert_eq!(counts_after_picks().await, [1, 0, 1], "{}", log.text());
+
+        // A registered instance does not count while it is disabled.
+        let disabled = ServiceInstance::builder("web").id("dan").disabled();
+        ok(dan.update(disabled.build())).await;
+        assert_eq!(counts_after_picks().await, [2, 0, 1], "{}", log.text());
+        sleep(DELAY).await;
+        assert_eq!(counts_after_picks().await, [2, 1, 1], "{}", log.text());
+        ok(dan.update(instance("dan", 1))).await;
+        assert_eq!(counts_after_picks().await, [2, 1, 2], "{}", log.text());
+        assert_eq!(log.lines_with("WARN").len(), 3, "{}", log.text());
     });
 }
 
