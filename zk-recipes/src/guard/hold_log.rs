@@ -154,27 +154,54 @@ impl HoldLog {
     }
 
     /// Warns that the hold has outlived its `with_lock`, and says what keeps it.
-    pub(crate) fn on_outlived(&self) {
+    pub(crate) fn on_outlived_section(&self) {
         let Some(Subject {
             name, path, token, ..
         }) = self.subject.get()
         else {
             return;
         };
-        let mut reason = String::new();
-        for site in &*self.call_sites.lock() {
-            // Writing to a `String` cannot fail.
-            let _ = match Arc::strong_count(site) - 1 {
-                0 => Ok(()),
-                1 => write!(reason, "a task spawned at {site} keeps it; "),
-                tasks => write!(reason, "{tasks} tasks spawned at {site} keep it; "),
-            };
-        }
+        let mut reason = self.describe_tasks();
         reason += if reason.is_empty() {
             "a clone of its guard or a nested guard keeps it; drop that to release it"
         } else {
             "unless that is intended, await or abort each GuardTask before returning"
         };
         tracing::warn!(%path, %token, %reason, "{name} is still held after with_lock has ended");
+    }
+
+    /// Warns that the hold has outlived its term, and says what keeps it.
+    pub(super) fn on_outlived_term(&self) {
+        let Some(Subject {
+            name,
+            path,
+            id,
+            token,
+        }) = self.subject.get()
+        else {
+            return;
+        };
+        let mut reason = self.describe_tasks();
+        reason += if reason.is_empty() {
+            "a clone of its guard keeps it, such as one in a job's result; drop that to let a \
+             successor start"
+        } else {
+            "a successor waits for blocking work, so return from it once safe_for is zero"
+        };
+        tracing::warn!(%path, id, %token, %reason, "{name} is still held after the term has ended");
+    }
+
+    /// Returns a clause for each place that has spawned a task that still keeps the hold.
+    fn describe_tasks(&self) -> String {
+        let mut clauses = String::new();
+        for site in &*self.call_sites.lock() {
+            // Writing to a `String` cannot fail.
+            let _ = match Arc::strong_count(site) - 1 {
+                0 => Ok(()),
+                1 => write!(clauses, "a task spawned at {site} keeps it; "),
+                tasks => write!(clauses, "{tasks} tasks spawned at {site} keep it; "),
+            };
+        }
+        clauses
     }
 }

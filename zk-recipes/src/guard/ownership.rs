@@ -4,7 +4,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tokio::runtime::Handle;
 use tokio::task::coop;
+use tokio::time::timeout;
 use tracing::{Span, info_span};
 use zk_client::__private::BoxFuture;
 use zk_client::{Client, Multi};
@@ -12,6 +14,7 @@ use zk_proto::{SessionId, ZPath};
 
 use super::fencing_token::FencingToken;
 use super::hold::Hold;
+use super::location::WARNING_DELAY;
 use super::revocations;
 use super::share::Share;
 use super::state::LockState;
@@ -136,8 +139,16 @@ impl Guard {
         self.holds().for_each(Hold::resign);
     }
 
+    /// [Resigns](Self::resign), and warns if a guard still blocks the successor well afterward.
+    pub(crate) fn end_term(&self) {
+        if !self.state().is_final() {
+            self.shares().iter().for_each(warn_if_kept);
+        }
+        self.resign();
+    }
+
     /// Returns the guard if no other one holds its nodes, after which none can appear. Otherwise
-    /// [stops](Self::resign) the work under the others, which would block the successor.
+    /// [stops](Self::end_term) the work under the others, which would block the successor.
     pub(crate) fn into_last(self) -> Option<Self> {
         // Unwrapping invalidates the weak references.
         let (is_unique, inner) = match Arc::try_unwrap(self.inner) {
@@ -148,7 +159,7 @@ impl Guard {
         if is_unique && guard.shares().iter().all(Share::is_last) {
             return Some(guard);
         }
-        guard.resign();
+        guard.end_term();
         None
     }
 
@@ -467,3 +478,25 @@ impl Guard {
 /// ```
 #[cfg(doctest)]
 struct DiscardedAcquisitions;
+
+/// Warns if a guard still keeps the node of `share` after [`WARNING_DELAY`].
+fn warn_if_kept(share: &Arc<Share>) {
+    let Ok(runtime) = Handle::try_current() else {
+        return;
+    };
+    // The state is final once the term has ended, so only the references show what is kept.
+    let grant = Arc::downgrade(&share.grant);
+    let mut state = share.hold().watcher().state.clone();
+    runtime.spawn(async move {
+        // The channel closes soon after the release, which ends this task early.
+        let _ = timeout(WARNING_DELAY, state.wait_for(|_| false)).await;
+        let Some(grant) = grant.upgrade() else {
+            return;
+        };
+        let hold = grant.hold.watcher();
+        // Otherwise the node has gone with its session.
+        if hold.connection.state().session() == Some(hold.session) {
+            hold.log.on_outlived_term();
+        }
+    });
+}

@@ -298,7 +298,7 @@ impl Candidate {
                 self.step_down
                     .send_replace(Some((guard.fencing_token(), reason)));
                 if self.recipe == Recipe::Latch {
-                    guard.resign();
+                    guard.end_term();
                 }
                 true
             }
@@ -352,7 +352,7 @@ impl Leader for Candidate {
                 self.step_down.send_replace(Some((term, TermEnd::Resigned)));
                 // A selector first gives its job the grace period.
                 if self.recipe == Recipe::Latch {
-                    guard.resign();
+                    guard.end_term();
                     latch_guard = state.apply(CandidateState::Enqueuing);
                 }
             }

@@ -102,6 +102,9 @@ impl LeaderTerm {
     /// Such a thread also needs [`Client::defer_close`](zk_client::Client::defer_close).
     /// When the term ends, the guard reports [`Resigned`](LossReason::Resigned). Its
     /// [`release`](Guard::release) interrupts the term.
+    ///
+    /// No successor is elected while the guard exists, so do not return it in the job's result or
+    /// error. If it still exists five seconds after the term has ended, a warning is logged.
     pub fn guard(&self) -> Option<Guard> {
         self.guard
             .upgrade()
@@ -114,6 +117,7 @@ impl LeaderTerm {
     /// # Panics
     ///
     /// Panics if called outside a tokio runtime.
+    #[track_caller]
     pub fn spawn<F>(&self, work: F) -> GuardTask<F::Output>
     where
         F: Future<Output: Send> + Send + 'static,
@@ -132,6 +136,7 @@ impl LeaderTerm {
     /// # Panics
     ///
     /// Panics if called outside a tokio runtime.
+    #[track_caller]
     pub fn spawn_blocking<R: Send + 'static>(
         &self,
         work: impl FnOnce(&Guard) -> R + Send + 'static,

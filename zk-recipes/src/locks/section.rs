@@ -204,7 +204,7 @@ impl Drop for LeakCheck {
                 runtime.spawn(async move {
                     let ended = timeout(WARNING_DELAY, state.wait_for(|state| state.is_final()));
                     if ended.await.is_err() {
-                        log.on_outlived();
+                        log.on_outlived_section();
                     }
                 });
             }

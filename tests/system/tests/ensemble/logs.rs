@@ -1,8 +1,8 @@
 //! A table of events, and the lines that the SDK logs for each at the default level.
 
 use std::future::pending;
-use std::io;
 use std::time::Duration;
+use std::{fmt, io};
 
 use futures_util::future::LocalBoxFuture;
 use testkit::log::{Level, LogCapture};
@@ -10,8 +10,8 @@ use tokio::io::DuplexStream;
 use tokio::time::{sleep, timeout};
 use zk_client::__private::BuilderExt as _;
 use zk_client::{Client, ClientBuilder};
-use zk_recipes::leader::LeaderSelectorHandle;
-use zk_recipes::{DistributedQueue, Error, InterProcessMutex, LeaderLatch, LeaderSelector};
+use zk_recipes::leader::{LeaderSelectorHandle, LeaderTerm};
+use zk_recipes::{DistributedQueue, Error, Guard, InterProcessMutex, LeaderLatch, LeaderSelector};
 use zk_server_lite::{Network, ZkEnsemble};
 
 use crate::support::{connect, start_ensemble};
@@ -133,6 +133,25 @@ const TABLE: &[Row] = table! {
         "WARN the lock is still held after with_lock has ended * reason=a clone of its guard*",
     ],
     with_lock_leaks_nothing => [],
+    job_error_keeps_guard => [
+        GAINED,
+        "INFO leadership term ended * reason=the job failed",
+        "WARN leadership is still held after the term has ended path=/leader id=\"a\" token=* \
+         reason=a clone of its guard keeps it*",
+    ],
+    resigned_latch_keeps_guard => [
+        GAINED,
+        "INFO leadership term ended * reason=the leader resigned",
+        "WARN leadership is still held after the term has ended * reason=a clone of its guard*",
+    ],
+    term_leaks_nothing => [GAINED, "INFO leadership term ended * reason=the job failed"],
+    kept_guard_expires_with_its_session => [
+        GAINED,
+        "INFO leadership term ended * reason=the job failed",
+        SUSPENDED,
+        EXPIRED,
+        ESTABLISHED,
+    ],
 };
 
 #[test]
@@ -186,6 +205,18 @@ struct Scene {
     /// What an event leaves running.
     kept: Vec<Box<dyn Send>>,
 }
+
+/// A job's error that owns the term's guard.
+#[derive(Debug)]
+struct ErrorWithGuard(Guard);
+
+impl fmt::Display for ErrorWithGuard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the job failed under {}", self.0.path())
+    }
+}
+
+impl std::error::Error for ErrorWithGuard {}
 
 fn failing_builder(kind: io::ErrorKind) -> ClientBuilder {
     let builder = Client::builder("a:1,b:1").unwrap();
@@ -442,6 +473,38 @@ impl Scene {
             sleep(SESSION).await;
         });
         reentered.await.unwrap();
+        sleep(SESSION).await;
+    }
+
+    async fn fail_job(&self) -> ErrorWithGuard {
+        let job = async |term: LeaderTerm| Err::<(), _>(ErrorWithGuard(term.guard().unwrap()));
+        self.selector().run(job).await.unwrap().unwrap_err()
+    }
+
+    async fn job_error_keeps_guard(&mut self) {
+        let _error = self.fail_job().await;
+        sleep(SESSION * 3).await;
+    }
+
+    async fn resigned_latch_keeps_guard(&mut self) {
+        let builder = LeaderLatch::builder(&self.client, "/leader");
+        let latch = builder.id("a").start().unwrap();
+        self.kept.push(Box::new(latch.leadership().await.unwrap()));
+        assert!(latch.resign());
+        latch.close().await.unwrap();
+        sleep(SESSION * 3).await;
+    }
+
+    async fn term_leaks_nothing(&mut self) {
+        let error = self.fail_job().await;
+        sleep(SECOND * 3).await;
+        drop(error);
+        sleep(SESSION).await;
+    }
+
+    async fn kept_guard_expires_with_its_session(&mut self) {
+        let _error = self.fail_job().await;
+        self.expire().await;
         sleep(SESSION).await;
     }
 }
