@@ -244,6 +244,13 @@ impl Error {
         self
     }
 
+    /// Replaces the recipe's path, and keeps everything else.
+    #[cfg(feature = "jobs")]
+    pub(crate) fn with_path(mut self, path: &str) -> Self {
+        self.path = path.into();
+        self
+    }
+
     /// Replaces the kind, and keeps everything else.
     #[cfg(feature = "partitions")]
     pub(crate) fn with_kind(mut self, kind: ErrorKind) -> Self {

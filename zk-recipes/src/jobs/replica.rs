@@ -40,6 +40,8 @@ const RESEND_DELAY: Duration = Duration::from_millis(20);
 /// How long a shutdown waits for the outcome to be recorded, after the grace period.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_MESSAGE_CHARS: usize = 1_000;
+/// Replaces the advice to acquire the lock again, which is the replica's task and not the user's.
+const LOSS_HINT: &str = "the replicas keep scheduling the job, and its status shows what has run";
 
 #[derive(Debug)]
 pub(super) struct Replica {
@@ -111,7 +113,8 @@ impl Replica {
         let caches = [&self.state, &self.control, &self.replicas];
         let mut changes = select_all(caches.map(CuratorCache::changes));
         loop {
-            let next = match self.take_turn(&mut turns, job.clone()).await {
+            let result = self.take_turn(&mut turns, job.clone()).await;
+            let next = match result.map_err(|error| self.with_context(error)) {
                 result if self.shutdown.is_cancelled() => return result.map(drop),
                 Err(error) if error.is_closed() => return Err(error),
                 Err(error) if error.code() == Some(zk_client::ErrorCode::UNIMPLEMENTED) => {
@@ -261,11 +264,32 @@ impl Replica {
                 break;
             }
             if let Some(old) = &stored.status {
+                self.log_crash(old, &status);
                 self.log_skips(old, &status);
             }
             stored.status = Some(status);
         }
         Ok(NextTurn::Now)
+    }
+
+    /// Logs the run that a change of the status has recorded as crashed, if any.
+    fn log_crash(&self, old: &JobStatus, new: &JobStatus) {
+        let was_running = old
+            .last_run()
+            .is_some_and(|run| run.outcome == RunOutcome::Running);
+        if was_running
+            && let Some(run) = new.last_run()
+            && run.outcome == RunOutcome::Crashed
+        {
+            tracing::warn!(
+                path = %self.paths.root,
+                scheduled = %run.scheduled,
+                attempt = run.attempt,
+                replica = run.replica,
+                retry_at = new.retry_at.map(tracing::field::display),
+                "job crashed: its replica disappeared without recording the result of the run"
+            );
+        }
     }
 
     /// Logs the periods that a change of the status, other than a start, has given up on.
@@ -486,8 +510,18 @@ impl Replica {
     }
 
     fn interrupted(&self, error: Error) -> RunOutcome {
-        self.report("job was interrupted", error);
+        self.report("job was interrupted", self.with_context(error));
         RunOutcome::Interrupted
+    }
+
+    /// Makes an error of the lock or the client read as one of the job.
+    fn with_context(&self, error: Error) -> Error {
+        match error.kind() {
+            // A client error has no path if a multi failed as a whole.
+            ErrorKind::Request(_) => error.with_path(self.paths.root.as_str()),
+            ErrorKind::Lost(_) | ErrorKind::MayHaveExpired => error.with_hint(LOSS_HINT),
+            _ => error,
+        }
     }
 
     /// Reports `error`, unless the application has caused it by closing the client.

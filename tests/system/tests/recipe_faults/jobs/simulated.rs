@@ -3,6 +3,7 @@
 use std::future::pending;
 
 use futures_util::FutureExt as _;
+use testkit::log::{Level, LogCapture};
 use tests::recipe_support::jobs::{
     HOUR, History, MINUTE, PATH, SECOND, Service, crash, minutes, skewed_time,
 };
@@ -16,6 +17,7 @@ use zk_recipes::jobs::{Run, RunOutcome, Schedule, ScheduledJob, Timestamp};
 use zk_server_lite::{ZkServer, run_seeded_at};
 
 const YEAR_SECONDS: i64 = 365 * 24 * 3600;
+const CRASHED: &str = "job crashed";
 
 async fn fail_at_22_14(run: Run) -> Result<(), String> {
     match (&*minutes(run.scheduled_time()), run.attempt()) {
@@ -160,11 +162,38 @@ async fn crashed_run_is_repeated_only_under_at_least_once() {
         crash(&client, &proxy).await;
         service.until("22:14:20").await;
         assert_eq!(outcome().await, RunOutcome::Crashed);
-        let builder = service.minutely(guarantee);
-        let _job = service.history.start_sleeper(builder, SECOND);
+        let (log, _guard) = LogCapture::start(Level::WARN);
+        let start = || {
+            let builder = service.minutely(guarantee);
+            service.history.start_sleeper(builder, SECOND)
+        };
+        let _jobs = [start(), start()];
         service.until("22:15:30").await;
         assert_eq!(service.history.times(), expected);
+        let [warning] = &log.lines_with(CRASHED)[..] else {
+            panic!("expected one warning: {}", log.text());
+        };
+        assert!(warning.contains("path=/job scheduled=2023-11-14T22:14:00Z attempt=1 replica="));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn interrupted_run_is_reported_without_advice_about_the_lock() {
+    let service = Service::new().await;
+    let (client, proxy) = service.connect().await;
+    let (log, _guard) = LogCapture::start(Level::INFO);
+    let builder = service.job(&client, MINUTE, AtMostOnce);
+    let _job = service.history.start_sleeper(builder, HOUR);
+    service.history.wait(1).await;
+    proxy.blackhole(true);
+    sleep(SECOND * 20).await;
+    proxy.blackhole(false);
+    sleep(SECOND * 20).await;
+    let outcome = service.status().await.history[0].outcome.clone();
+    let text = log.text();
+    assert_eq!(log.lines_with("job was interrupted").len(), 1, "{text}");
+    assert!(!text.contains("acquire it again"), "{text}");
+    assert_eq!(text.contains(CRASHED), outcome == RunOutcome::Crashed);
 }
 
 #[tokio::test(start_paused = true)]
@@ -219,7 +248,9 @@ async fn job_does_not_run_while_its_start_cannot_be_recorded() {
     let _job = service.history.start_sleeper(builder, SECOND);
     sleep(SECOND).await;
     proxy.reject(OpCode::MULTI, ErrorCode::NO_AUTH);
-    errors.next().await.unwrap();
+    let error = errors.next().await.unwrap().to_string();
+    assert!(error.contains("failed to schedule a job"), "{error}");
+    assert!(error.contains(": /job: "), "{error}");
     assert!(service.history.calls().is_empty());
     proxy.heal();
     service.history.wait(1).await;
