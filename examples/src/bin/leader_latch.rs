@@ -55,8 +55,12 @@ async fn replica(hosts: String, id: &str, tokens: Arc<Mutex<Vec<u64>>>) -> Resul
         tokio::time::sleep(Duration::from_millis(50)).await; // Simulated work.
         Ok(())
     };
-    run_as_leader(&client, id, job).await??;
-    Ok(client.close().await?)
+    let result = run_as_leader(&client, id, job).await;
+    // A failed close must not hide a finished job either.
+    if let Err(error) = client.close().await {
+        eprintln!("{id} failed to close its session: {error}");
+    }
+    result?
 }
 
 #[tokio::main]

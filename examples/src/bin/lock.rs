@@ -29,8 +29,14 @@ async fn deposit(hosts: String, name: &str) -> Result<(), Error> {
     };
     // If the ensemble becomes unreachable, `run` cancels the work before the lock can pass on.
     guard.run(work).await?;
-    guard.release().await?;
-    Ok(client.close().await?)
+    // The deposit is done. Returning an error now could make the caller deposit again.
+    if let Err(error) = guard.release().await {
+        eprintln!("{name} failed to release the lock: {error}");
+    }
+    if let Err(error) = client.close().await {
+        eprintln!("{name} failed to close its session: {error}");
+    }
+    Ok(())
 }
 
 #[tokio::main]
