@@ -24,7 +24,7 @@ pub struct Participant {
     /// The node's data, which defaults to the address of the participant's host.
     ///
     /// This is empty if the client cannot read the node. If the server also denies `exists`, the
-    /// session, age and fencing token are meaningless. [`Contenders`](crate::inspect::Contenders)
+    /// session, age and fencing token are meaningless. `Contenders`, from the `inspect` feature,
     /// also leaves it empty to limit its memory use.
     #[cfg_attr(feature = "serde", serde(with = "crate::format::payload"))]
     pub data: Bytes,
@@ -51,8 +51,8 @@ pub struct Participant {
     /// After a downgrade from the write lock to the read lock, the guard still reports the write
     /// lock's token, which is lower than this value.
     pub fencing_token: FencingToken,
-    /// Why [`waits_for`](Self::waits_for) may be wrong. Only
-    /// [`Contenders`](crate::inspect::Contenders) sets this.
+    /// Why [`waits_for`](Self::waits_for) may be wrong. Only `Contenders`, from the `inspect`
+    /// feature, sets this.
     pub ambiguity: Option<Ambiguity>,
 }
 
