@@ -50,6 +50,11 @@ fn lock_example_succeeds() -> Result<(), BoxError> {
 }
 
 #[test]
+fn crud_example_succeeds() -> Result<(), BoxError> {
+    runs(env!("CARGO_BIN_EXE_crud"))
+}
+
+#[test]
 fn lock_failures_example_succeeds() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_lock_failures"))
 }
