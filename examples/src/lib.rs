@@ -25,6 +25,8 @@ mod guide {
     mod server_readme {}
     #[doc = include_str!("../../docs/blocking.md")]
     mod blocking {}
+    #[doc = include_str!("../../docs/client.md")]
+    mod client {}
     #[doc = include_str!("../../docs/getting-started.md")]
     mod getting_started {}
     #[doc = include_str!("../../docs/migration/curator.md")]
