@@ -157,8 +157,9 @@
 //! # Stale reads
 //!
 //! A server serves reads from its own copy of the data. That copy lags the leader's, normally by
-//! milliseconds, and by seconds if the server is partitioned. A client always sees its own writes,
-//! but it can miss a write that has already returned on another client.
+//! milliseconds, and by seconds if the server is partitioned. A session sees its own completed
+//! writes, but it can miss a write that has already returned on another client. If the servers use
+//! local sessions, it can also miss what the client's expired session wrote or read.
 //!
 //! Calls that wait for their turn or skip a write do not act on such a read. Locks and elections
 //! read after their own write. Other calls commit a *no-op*, a transaction that changes nothing but
