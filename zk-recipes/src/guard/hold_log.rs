@@ -7,7 +7,8 @@ use std::fmt::Write as _;
 use std::panic::Location;
 use std::sync::{Arc, OnceLock};
 
-use zk_client::__private::ClientExt as _;
+use tokio::runtime::Handle;
+use zk_client::__private::{BoxFuture, ClientExt as _};
 use zk_client::{Client, SessionState};
 use zk_proto::SessionId;
 
@@ -24,6 +25,8 @@ pub(crate) type CallSite = Arc<&'static Location<'static>>;
 pub(crate) struct HoldLog {
     client: Client,
     session: SessionId,
+    /// The runtime that acquired the hold. Its guards can be used on any thread.
+    runtime: Option<Handle>,
     /// Set once the application has the hold. Until then, a loss has no consequence.
     subject: OnceLock<Subject>,
     reported: Mutex<Reported>,
@@ -53,6 +56,7 @@ impl HoldLog {
         Self {
             client: client.clone(),
             session,
+            runtime: Handle::try_current().ok(),
             subject: OnceLock::new(),
             reported: Mutex::new(Reported::Nothing),
             call_sites: Mutex::default(),
@@ -151,6 +155,13 @@ impl HoldLog {
             sites.push(Arc::clone(&site));
             site
         })
+    }
+
+    /// Starts a task that checks later whether the hold has outlived its work.
+    pub(crate) fn spawn_check(&self, check: BoxFuture<'static, ()>) {
+        if let Some(runtime) = &self.runtime {
+            runtime.spawn(check);
+        }
     }
 
     /// Warns that the hold has outlived its `with_lock`, and says what keeps it.

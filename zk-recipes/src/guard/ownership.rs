@@ -4,7 +4,6 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::runtime::Handle;
 use tokio::task::coop;
 use tokio::time::timeout;
 use tracing::{Span, info_span};
@@ -481,13 +480,10 @@ struct DiscardedAcquisitions;
 
 /// Warns if a guard still keeps the node of `share` after [`WARNING_DELAY`].
 fn warn_if_kept(share: &Arc<Share>) {
-    let Ok(runtime) = Handle::try_current() else {
-        return;
-    };
     // The state is final once the term has ended, so only the references show what is kept.
     let grant = Arc::downgrade(&share.grant);
     let mut state = share.hold().watcher().state.clone();
-    runtime.spawn(async move {
+    let check = Box::pin(async move {
         // The channel closes soon after the release, which ends this task early.
         let _ = timeout(WARNING_DELAY, state.wait_for(|_| false)).await;
         let Some(grant) = grant.upgrade() else {
@@ -499,4 +495,5 @@ fn warn_if_kept(share: &Arc<Share>) {
             hold.log.on_outlived_term();
         }
     });
+    share.hold().watcher().log.spawn_check(check);
 }

@@ -10,7 +10,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use zk_client::__private::BoxFuture;
@@ -198,16 +197,15 @@ impl LeakCheck {
 impl Drop for LeakCheck {
     fn drop(&mut self) {
         for CheckedNode { log, mut state } in self.0.drain(..) {
-            if !state.borrow().is_final()
-                && let Ok(runtime) = Handle::try_current()
-            {
-                runtime.spawn(async move {
-                    let ended = timeout(WARNING_DELAY, state.wait_for(|state| state.is_final()));
-                    if ended.await.is_err() {
-                        log.on_outlived_section();
-                    }
-                });
+            if state.borrow().is_final() {
+                continue;
             }
+            Arc::clone(&log).spawn_check(Box::pin(async move {
+                let ended = timeout(WARNING_DELAY, state.wait_for(|state| state.is_final()));
+                if ended.await.is_err() {
+                    log.on_outlived_section();
+                }
+            }));
         }
     }
 }

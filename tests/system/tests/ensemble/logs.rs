@@ -490,7 +490,9 @@ impl Scene {
         let builder = LeaderLatch::builder(&self.client, "/leader");
         let latch = builder.id("a").start().unwrap();
         self.kept.push(Box::new(latch.leadership().await.unwrap()));
-        assert!(latch.resign());
+        // The blocking API also resigns on a thread outside the runtime.
+        let has_resigned = std::thread::scope(|scope| scope.spawn(|| latch.resign()).join());
+        assert!(has_resigned.unwrap());
         latch.close().await.unwrap();
         sleep(SESSION * 3).await;
     }
