@@ -80,7 +80,7 @@ struct Selector<T> {
     rotation: RoundRobinStrategy,
     filters: Vec<Filter<T>>,
     state: Mutex<State<T>>,
-    /// The condition at the last pick, so that only changes are logged.
+    /// The condition at the newest pick, so that only changes are logged.
     logged: Mutex<Condition>,
 }
 
@@ -93,6 +93,8 @@ struct Selection<T> {
 /// What the instances of a [`Selection`] have in common.
 #[derive(Clone, Copy, Default)]
 struct Condition {
+    /// The number of the [`State`] update that the instances come from.
+    update: u64,
     availability: Availability,
     /// Whether the instances are marked as down.
     is_ignoring_marks: bool,
@@ -110,6 +112,8 @@ enum Availability {
 
 /// The instances that are enabled and not down, updated incrementally.
 struct State<T> {
+    /// The number of updates so far.
+    updates: u64,
     errors: DownInstances,
     removal_delay: RemovalDelay<T>,
     /// The registered and the delayed instances at the last update.
@@ -121,6 +125,7 @@ struct State<T> {
 
 /// A copy of the [`State`] for one pick, so that the caller's filters run outside the lock.
 struct Candidates<T> {
+    update: u64,
     registered: Instances<T>,
     known: Instances<T>,
     down: Arc<[(String, i64)]>,
@@ -155,7 +160,9 @@ impl<T> State<T> {
             }
         }
         self.known = known.clone();
+        self.updates += 1;
         Candidates {
+            update: self.updates,
             registered,
             known,
             down: Arc::clone(&self.down),
@@ -321,6 +328,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProvider<T> {
         };
         let (instances, is_ignoring_marks) = self.selector.select(&candidates);
         let condition = Condition {
+            update: candidates.update,
             availability: candidates.availability(&instances),
             is_ignoring_marks,
         };
@@ -332,7 +340,13 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProvider<T> {
     }
 
     fn log_changes(&self, new: Condition, instances: usize, registered: usize) {
-        let old = std::mem::replace(&mut *self.selector.logged.lock(), new);
+        // The lock keeps the lines in order.
+        let mut logged = self.selector.logged.lock();
+        if new.update < logged.update {
+            // A concurrent pick has seen a newer state.
+            return;
+        }
+        let old = std::mem::replace(&mut *logged, new);
         let path = self.cache.path();
         if new.availability != old.availability {
             match new.availability {
@@ -440,8 +454,9 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProviderBuilder<T> {
 
     /// Sets the strategy for picking an instance. Defaults to round robin.
     ///
-    /// While every instance is marked as down, the provider uses round robin instead, so that a
-    /// retry reaches another instance.
+    /// While every instance is marked as down, the provider uses round robin instead, so that calls
+    /// do not stay on an instance that has crashed. Concurrent calls share the rotation, so a retry
+    /// can still get the same instance again.
     #[doc(alias = "providerStrategy")]
     pub fn strategy(mut self, strategy: impl ProviderStrategy<T> + 'static) -> Self {
         self.strategy = Box::new(strategy);
@@ -526,6 +541,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceProviderBuilder<T> {
             rotation: RoundRobinStrategy::default(),
             filters: self.filters,
             state: Mutex::new(State {
+                updates: 0,
                 errors: DownInstances::new(self.policy),
                 removal_delay: RemovalDelay::new(self.removal_delay),
                 known: Instances::default(),

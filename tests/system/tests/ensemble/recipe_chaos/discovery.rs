@@ -1,10 +1,13 @@
 //! Tests that neither failed calls nor lost sessions leave a service provider without instances.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use fastrand::Rng;
+use futures_util::FutureExt as _;
 use testkit::log::{Level, LogCapture};
+use testkit::sync::Mutex;
 use tests::recipe_support::{fails, ok};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use zk_client::{Client, Outcome};
@@ -283,6 +286,37 @@ fn provider_logs_each_loss_and_recovery_of_its_instances_once() {
         ok(dan.update(instance("dan", 1))).await;
         assert_eq!(counts_after_picks().await, [2, 1, 2], "{}", log.text());
         assert_eq!(log.lines_with("WARN").len(), 3, "{}", log.text());
+    });
+}
+
+#[test]
+fn pick_that_a_newer_one_has_overtaken_logs_nothing() {
+    run_seeded([testkit::seed()], async |seed| {
+        let fleet = Fleet::start(seed).await;
+        // A filter runs outside the provider's lock, so it can stand in for another thread.
+        let overtaker = Arc::new(Mutex::new(None::<ServiceProvider>));
+        let next_overtaker = Arc::clone(&overtaker);
+        let filter = move |found: &ServiceInstance| {
+            let provider = next_overtaker.lock().take();
+            if let Some(provider) = provider {
+                for _ in 0..ERROR_THRESHOLD {
+                    provider.note_error(found);
+                }
+                provider.instance().now_or_never().unwrap().unwrap();
+            }
+            found.id == "ada"
+        };
+        let builder = fleet.gateway.discovery.provider("web");
+        let provider = builder.filter(filter).start().unwrap();
+        assert_eq!(synced(&provider).await, ["ada"]);
+
+        let (log, _guard) = LogCapture::start(Level::INFO);
+        *overtaker.lock() = Some(provider.clone());
+        for _ in 0..2 {
+            assert_eq!(offered(&provider).await, ["ada"]);
+        }
+        let counts = [IGNORING, NOT_IGNORING].map(|text| log.lines_with(text).len());
+        assert_eq!(counts, [1, 0], "{}", log.text());
     });
 }
 
