@@ -287,7 +287,7 @@ impl Replica {
                 attempt = run.attempt,
                 replica = run.replica,
                 retry_at = new.retry_at.map(tracing::field::display),
-                "job crashed: its replica disappeared without recording the result of the run"
+                "job crashed: its replica stopped or lost its session before it recorded the result"
             );
         }
     }
