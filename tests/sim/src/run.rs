@@ -37,6 +37,9 @@ pub const REGRESSION_SEEDS: &[u64] = &[
     1_798_500_005_953,
     // A member took a snapshot after its last write, so losing only its log lost no transaction.
     3_048_457_763_658,
+    // A wiped member crashed during its sync. The simulator took it for recovered, and wiped a
+    // second disk of three.
+    13_239_838_310,
 ];
 
 /// Statistics for one or more runs.
@@ -207,7 +210,10 @@ impl Run {
                 self.scenario.world.crash(member, random_crash(rng));
             }
             // Wipe a disk only when no other member is still recovering lost data.
-            5 if self.scenario.is_healthy() && self.scenario.tolerates_disk_loss() => {
+            5 if self.scenario.is_healthy()
+                && self.scenario.world.are_all_disks_intact()
+                && self.scenario.tolerates_disk_loss() =>
+            {
                 self.scenario.world.lose(member, Loss::random(rng));
                 self.scenario.world.start(member);
                 self.wiped = true;

@@ -62,6 +62,13 @@ pub(super) fn is_marked_intact(disk: &MemoryDisk) -> bool {
 }
 
 impl World {
+    /// Returns whether every member, running or not, is durably marked as having its whole log.
+    pub(crate) fn are_all_disks_intact(&self) -> bool {
+        self.hosts
+            .iter()
+            .all(|host| is_marked_intact(&host.disk.crash(CrashMode::LoseAll)))
+    }
+
     /// Crashes `member` and deletes some of its files.
     pub(crate) fn lose(&mut self, member: usize, loss: Loss) {
         self.crash(member, CrashMode::KeepAll);
