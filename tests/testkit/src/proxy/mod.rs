@@ -43,6 +43,7 @@
 
 mod relay;
 
+use std::collections::VecDeque;
 use std::fmt;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -172,8 +173,8 @@ struct Faults {
     disconnect_after_reply: Option<OpCode>,
     /// The opcode and body of a request whose fate is [`RequestFate::Deferred`].
     deferred: Option<(OpCode, Bytes)>,
-    /// The same for [`RequestFate::Late`], until the request is released.
-    late: Option<(OpCode, Bytes)>,
+    /// The same for each [`RequestFate::Late`] request that has not been released, oldest first.
+    late: VecDeque<(OpCode, Bytes)>,
     stall_at: Vec<OpCode>,
     /// The number of requests that match `stall_at` but pass before the stall.
     stall_after: usize,
@@ -425,14 +426,14 @@ impl Proxy {
         self.faults().disconnect_at.push((op, nth, fate));
     }
 
-    /// Applies the [late](RequestFate::Late) request just before the client's next write.
+    /// Applies the oldest [late](RequestFate::Late) request just before the client's next write.
     ///
     /// # Panics
     /// If the proxy holds no such request.
     #[track_caller]
     pub fn release_late_request(&self) {
         let mut faults = self.faults();
-        let request = faults.late.take();
+        let request = faults.late.pop_front();
         faults.deferred = Some(request.expect("the proxy should hold a late request"));
     }
 

@@ -363,7 +363,7 @@ impl<'a> Connection<'a> {
                 return Some(Verdict::Close);
             }
             Some(RequestFate::Late) => {
-                faults.late = Some((op, body));
+                faults.late.push_back((op, body));
                 return Some(Verdict::Close);
             }
             None => {}
