@@ -47,7 +47,7 @@ const MAX_TRANSACTIONS: usize = 1_000;
 /// How often a lost transaction is retried while an earlier one on its marker has not committed.
 ///
 /// Each round lets at least one of those commit, and this is how many can share a marker. The limit
-/// is needed because an earlier one may have been canceled.
+/// is needed because an earlier one may have failed, or may not be polled.
 const MAX_REORDERED_RETRIES: usize = MAX_TRANSACTIONS.div_ceil(MAX_MARKERS_PER_PARENT);
 /// How long no transaction must start before the waiting ones exceed [`MAX_TRANSACTIONS`].
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -232,6 +232,10 @@ struct MarkerState {
     next_number: i32,
     /// Whether no further transaction should use the marker.
     is_retired: bool,
+    /// Whether a transaction was canceled. Those after it may then never be able to commit.
+    ///
+    /// `is_retired` does not imply that: a failed transaction can keep its number for a retry.
+    has_canceled_transaction: bool,
     /// Whether the node is known to have been created.
     is_created: bool,
     /// Whether the transaction that creates the node was sent again. The first attempt may then
@@ -254,6 +258,25 @@ impl MarkerReservation {
     fn marker(&mut self, session: SessionId) -> Option<Arc<Marker>> {
         self.0.take_if(|(marker, _)| marker.session != session);
         self.0.as_ref().map(|(marker, _)| Arc::clone(marker))
+    }
+}
+
+/// Retires a marker if its transaction is canceled, and so may leave a gap in the numbers.
+struct CancelGuard<'m>(Option<&'m Marker>);
+
+impl CancelGuard<'_> {
+    fn disarm(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for CancelGuard<'_> {
+    fn drop(&mut self) {
+        if let Some(marker) = self.0 {
+            let mut state = marker.state.lock();
+            state.is_retired = true;
+            state.has_canceled_transaction = true;
+        }
     }
 }
 
@@ -306,6 +329,12 @@ impl Marker {
             number > 0 && failed.failed_index().is_some_and(is_last)
         };
 
+        // If an earlier transaction was canceled, waiting for it would only use up the retries.
+        let may_retry = |retries| {
+            retries < MAX_REORDERED_RETRIES && !self.state.lock().has_canceled_transaction
+        };
+
+        let cancel_guard = CancelGuard(Some(self));
         let mut retries = 0;
         let result = loop {
             let failed = match commit(client, &with_marker, proof).await {
@@ -319,12 +348,13 @@ impl Marker {
                 Ok(Outcome::Done) => break Ok(None),
                 // The retry has overtaken an earlier transaction. With another marker, it would not
                 // stop the lost attempt.
-                Ok(Outcome::NotDone) if is_unusable(&failed) && retries < MAX_REORDERED_RETRIES => {
+                Ok(Outcome::NotDone) if is_unusable(&failed) && may_retry(retries) => {
                     retries += 1;
                 }
                 _ => break Err(failed),
             }
         };
+        cancel_guard.disarm();
 
         let mut state = self.state.lock();
         let Err(failed) = result else {

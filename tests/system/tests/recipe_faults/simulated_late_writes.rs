@@ -371,12 +371,46 @@ async fn late_put_is_not_applied_if_retries_on_shared_marker_are_reordered() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn late_put_is_not_applied_if_retries_are_reordered_after_failure_retires_marker() {
+    let fixture = Fixture::start().await;
+    ok(fixture.client.delete(PATH)).await;
+    let queue = queue_at(&fixture.client, PATH);
+    let mut puts = fixture.lose_puts(&queue).await;
+    let count = puts.len();
+    // The last put fails on the missing queue node, and then on the marker that it shares.
+    let last = puts.last_mut().unwrap();
+    fixture.poll_until_request(last, OpCode::MULTI, 3).await;
+    join_all(puts.into_iter().map(ok)).await;
+    fixture.commit_late().await;
+    assert_eq!(fixture.child_count(PATH).await, count);
+}
+
+#[tokio::test(start_paused = true)]
 async fn lost_put_succeeds_if_earlier_put_on_shared_marker_is_canceled() {
     let fixture = Fixture::start().await;
     let queue = queue_at(&fixture.client, PATH);
     let last = fixture.lose_puts(&queue).await.pop().unwrap();
     ok(last).await;
     assert_eq!(fixture.child_count(PATH).await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_put_is_not_applied_after_late_first_put_that_was_canceled() {
+    let fixture = Fixture::start().await;
+    create(&fixture.client, QUEUE_MARKERS, "").await;
+    let queue = queue_at(&fixture.client, PATH);
+    fixture.hold(OpCode::MULTI, 1);
+    fixture.proxy.refuse(true);
+    assert!(timeout(TICK, queue.put("canceled")).await.is_err());
+    fixture.proxy.refuse(false);
+    fixture.hold(OpCode::MULTI, 1);
+    ok(queue.put("job")).await;
+
+    // The canceled put creates its marker, which must not let the other one commit again.
+    fixture.commit_late().await;
+    fixture.commit_late().await;
+    assert_eq!(fixture.child_count(PATH).await, 2);
+    assert_eq!(drain(&mut queue.consume(), 2).await, ["job", "canceled"]);
 }
 
 fn counter(client: &Client) -> DistributedAtomicLong {

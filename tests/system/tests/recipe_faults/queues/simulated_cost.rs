@@ -1,14 +1,17 @@
-//! Tests for the number of requests that work queues send with many consumers or many items.
+//! Tests for the number of requests that work queues send with many consumers, with many items,
+//! or after timeouts.
 
 use std::pin::pin;
 use std::time::Duration;
 
+use testkit::proxy::{HEARTBEAT, Proxy, RequestFate};
 use testkit::scaled;
+use tests::recipe_fixture::LONG_SESSION;
 use tests::recipe_support::queues::next_delivery;
-use tests::recipe_support::{TICK, next_ok, request_count, simulate};
+use tests::recipe_support::{TICK, next_ok, ok, request_count, simulate};
 use tests::server::Connect as _;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, interval, sleep, timeout};
 use zk_client::OpCode;
 use zk_recipes::DistributedQueue;
 use zk_recipes::queues::{
@@ -142,4 +145,76 @@ async fn simple_queue_consumers_do_not_try_every_item_that_others_took() {
     }
     let spent = request_count(&proxy) - before;
     assert!(spent <= 4 * CONSUMERS * ROUNDS, "{spent} requests");
+}
+
+/// Returns the number of transactions that a producer has sent, including no-ops and failed ones.
+fn transaction_count(proxy: &Proxy) -> usize {
+    let writes = [OpCode::MULTI, HEARTBEAT, OpCode::DELETE];
+    writes.into_iter().map(|op| proxy.request_count(op)).sum()
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_put_after_timed_out_put_is_retried_once() {
+    let (_server, proxy, client) = simulate(TICK, LONG_SESSION).await;
+    let queue = queue(&client);
+    ok(queue.put("first")).await;
+    proxy.discard(|op| op == OpCode::MULTI);
+    assert!(timeout(SECOND, queue.put("timed out")).await.is_err());
+    proxy.clear_requests();
+    proxy.heal();
+
+    proxy.disconnect_at_request(OpCode::MULTI, 1, RequestFate::Withheld);
+    ok(queue.put("lost")).await;
+    assert_eq!(proxy.request_count(OpCode::MULTI), 2);
+    assert_eq!(ok(queue.len()).await, 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn steady_producer_with_timeouts_recovers_without_retry_storm() {
+    const PUT_INTERVAL: Duration = Duration::from_millis(2);
+    const PUT_TIMEOUT: Duration = Duration::from_secs(1);
+    const LATENCY: Duration = Duration::from_millis(5);
+    const SILENCE: Duration = Duration::from_secs(5);
+    const PUTS_AFTER_RESET: usize = 2_000;
+    /// One for each put, and a few for each of the 500 that are in flight at the reset.
+    const MAX_TRANSACTIONS: usize = 5_000;
+    /// Enough time to reconnect and to retry a put.
+    const RECOVERY: Duration = Duration::from_millis(500);
+
+    let (_server, proxy, client) = simulate(TICK, LONG_SESSION).await;
+    let queue = queue(&client);
+    ok(queue.put("first")).await;
+    proxy.latency(LATENCY);
+    let mut puts = JoinSet::new();
+    let mut ticks = interval(PUT_INTERVAL);
+    let mut produce = async |duration| {
+        let end = Instant::now() + duration;
+        while ticks.tick().await < end {
+            let queue = queue.clone();
+            // Each task returns the time at which its put timed out, if it did.
+            puts.spawn(async move {
+                match timeout(PUT_TIMEOUT, queue.put("job")).await {
+                    Ok(result) => result.map(|_| None).unwrap(),
+                    Err(_) => Some(Instant::now()),
+                }
+            });
+        }
+    };
+
+    produce(SECOND).await;
+    proxy.stall_open_connections();
+    produce(SILENCE).await;
+    proxy.reset_all();
+    proxy.clear_requests();
+    let reset = Instant::now();
+    produce(PUT_INTERVAL * PUTS_AFTER_RESET as u32).await;
+
+    let timeouts = puts.join_all().await.into_iter().flatten();
+    let needless_timeouts = timeouts.filter(|time| *time > reset + RECOVERY).count();
+    // The deletes of the retired markers count too.
+    sleep(LONG_SESSION).await;
+    let transactions = transaction_count(&proxy);
+    println!("{transactions} transactions, {needless_timeouts} needless timeouts");
+    assert!(transactions < MAX_TRANSACTIONS, "{transactions}");
+    assert_eq!(needless_timeouts, 0);
 }
