@@ -14,6 +14,9 @@ const MAX_CONFLICT_DELAY: Duration = Duration::from_secs(1);
 /// The longest delay after a conflict, as a multiple of the slowest attempt. It keeps a client from
 /// falling far behind one that updates the node in a tight loop.
 const MAX_CONFLICT_FACTOR: u32 = 32;
+/// The shortest duration assumed for an attempt. On paused time, an attempt takes no time, so
+/// conflicting clients would never wait and could retry in lockstep forever.
+const MIN_ATTEMPT_DURATION: Duration = Duration::from_millis(1);
 
 /// Exponential backoff with jitter. The delay grows with each consecutive failure.
 #[derive(Debug)]
@@ -72,7 +75,7 @@ impl ConflictBackoff {
     pub(crate) fn new() -> Self {
         Self {
             attempt_start: Instant::now(),
-            slowest_attempt: Duration::ZERO,
+            slowest_attempt: MIN_ATTEMPT_DURATION,
             factor: 1,
         }
     }
@@ -84,5 +87,18 @@ impl ConflictBackoff {
         let limit = MAX_CONFLICT_DELAY.min(self.slowest_attempt * self.factor);
         tokio::time::sleep(limit.mul_f64(fastrand::f64())).await;
         self.attempt_start = Instant::now();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn conflict_backoff_waits_even_if_attempt_takes_no_time() {
+        fastrand::seed(testkit::seed());
+        let start = Instant::now();
+        ConflictBackoff::new().wait().await;
+        assert!(Instant::now() > start);
     }
 }
