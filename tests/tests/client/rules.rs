@@ -5,10 +5,12 @@ use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture, synced_stat};
 use tokio::task::JoinSet;
 use zk_client::{
-    Acl, Allowance, Client, CreateMode, Error, ErrorKind, OpCode, Outcome, Schema, SchemaSet,
-    SchemaViolation,
+    Acl, Allowance, Client, CreateMode, Error, ErrorCode, ErrorKind, OpCode, Outcome, Schema,
+    SchemaSet, SchemaViolation,
 };
 use zk_recipes::InterProcessMutex;
+
+use crate::support::assert_code;
 
 async fn fixture(test: &str) -> RecipeFixture {
     RecipeFixture::new(&format!("rules-{test}")).await
@@ -118,6 +120,44 @@ async fn or_set_data_completes_under_write_contention() {
         assert!(sets <= 9, "{sets}");
     }
     writers.shutdown().await;
+}
+
+/// The node would disappear with the other session, such as that of a killed process.
+#[tokio::test]
+async fn ephemeral_or_set_data_fails_on_node_of_another_session() {
+    let fixture = fixture("foreign-owner").await;
+    let client = fixture.client().await;
+    let other = fixture.client().await;
+    let create = other.create(&fixture.path, "theirs");
+    let theirs = create.mode(CreateMode::Ephemeral).await.unwrap();
+    assert_eq!(synced_stat(&client, &fixture.path).await, Some(theirs.stat));
+
+    let create = client.create(&fixture.path, "ours").or_set_data();
+    let result = create.mode(CreateMode::Ephemeral).await;
+    assert_code(result, ErrorCode::NODE_EXISTS, Outcome::NotDone);
+    assert_eq!(synced_stat(&other, &fixture.path).await, Some(theirs.stat));
+}
+
+#[tokio::test]
+async fn or_set_data_overwrites_node_in_every_other_case() {
+    use CreateMode::{Container, Ephemeral, Persistent};
+
+    let fixture = fixture("owners").await;
+    let client = fixture.client().await;
+    let other = fixture.client().await;
+    for (name, creator, existing_mode, mode) in [
+        ("own", &client, Ephemeral, Ephemeral),
+        ("persistent", &other, Persistent, Ephemeral),
+        ("container", &other, Container, Ephemeral),
+        ("foreign", &other, Ephemeral, Persistent),
+    ] {
+        let path = format!("{}/{name}", fixture.path);
+        let create = creator.create(&path, "old").with_parents();
+        let old = create.mode(existing_mode).await.unwrap().stat;
+        let create = client.create(&path, "new").or_set_data();
+        let new = create.mode(mode).await.unwrap().stat;
+        assert_eq!((new.czxid, new.version), (old.czxid, 1), "{name}");
+    }
 }
 
 #[tokio::test]

@@ -227,6 +227,11 @@ impl<'a> Create<'a> {
     /// An existing node keeps its mode and ACL. This option cannot be combined with a sequential
     /// mode or with [`protected`](Self::protected), since both always create a new node.
     ///
+    /// With an ephemeral mode, the create fails with `NODE_EXISTS` if another session owns the
+    /// node, because the node would disappear with that session. Unlike Curator, the client then
+    /// writes nothing. It reads the owner first, so it misses one if it lacks the READ permission,
+    /// or if the node is replaced between that read and the write.
+    ///
     /// If a reply is lost, the client reads the node to find out whether the write was applied, and
     /// retries if it was not. The outcome is reported as unknown only if concurrent changes by
     /// other clients make this check inconclusive.
@@ -290,6 +295,12 @@ impl<'a> Create<'a> {
                 Err(error) => return Err(error),
             };
             if let Some(existing) = existing {
+                let owner = existing.ephemeral_owner;
+                let is_foreign = owner != SessionId(0) && owner != client.session_id();
+                if self.options.mode.is_ephemeral() && is_foreign {
+                    // The read may be stale, so leave it to the leader to reject the create.
+                    return self.create().await;
+                }
                 // After too many version conflicts, write unconditionally so that concurrent
                 // writers cannot starve this operation.
                 let version = if conflicts < MAX_ROUNDS {

@@ -13,7 +13,7 @@ use tests::recipe_fixture::LONG_SESSION;
 use tests::recipe_support::{create, ok};
 use tests::server::Connect as _;
 use tokio::time::{sleep, timeout};
-use zk_client::{Client, ErrorCode, OpCode, ZPath};
+use zk_client::{Client, CreateMode, ErrorCode, OpCode, ZPath};
 use zk_recipes::atomic::{DistributedAtomicLong, DistributedAtomicValue};
 use zk_recipes::cache::CuratorCache;
 use zk_recipes::config::{Configuration, TypedNode};
@@ -122,6 +122,17 @@ async fn fixture_serves_stale_read_after_sync() {
     create(&lagging.writer, PATH, "").await;
     ok(lagging.reader.sync(PATH)).await;
     assert_eq!(ok(lagging.reader.exists(PATH)).await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn ephemeral_or_set_data_creates_node_that_another_session_has_deleted() {
+    let lagging = Lagging::start().await;
+    ok(lagging.writer.create(PATH, "").mode(CreateMode::Ephemeral)).await;
+    sleep(SETTLE).await;
+    ok(lagging.writer.delete(PATH)).await;
+    let create = lagging.reader.create(PATH, "").or_set_data();
+    let node = ok(create.mode(CreateMode::Ephemeral)).await;
+    assert_eq!(node.stat.ephemeral_owner, lagging.reader.session_id());
 }
 
 /// Asserts that `waiter` blocks until `owner` removes the barrier.
