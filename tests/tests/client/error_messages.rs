@@ -60,8 +60,9 @@ async fn node_errors_explain_cause_and_fix() {
     }
     assert_eq!(
         error_message(client.create("/a", "").await),
-        "create \"/a\": the node already exists (NodeExists); use set_data() to change its \
-         data"
+        "create \"/a\": the node already exists (NodeExists); an ephemeral node may belong to \
+         another session and disappear with it, so use PersistentNode from zk-recipes to maintain \
+         one; for any other node, use set_data() to change its data"
     );
     assert_eq!(
         error_message(client.delete("/a").await),

@@ -95,7 +95,9 @@ fn fmt_server_error(f: &mut fmt::Formatter<'_>, error: &Error, code: ErrorCode) 
         }
         (ErrorCode::NO_NODE, _) => "the node does not exist (NoNode)",
         (ErrorCode::NODE_EXISTS, _) => {
-            "the node already exists (NodeExists); use set_data() to change its data"
+            "the node already exists (NodeExists); an ephemeral node may belong to another session \
+             and disappear with it, so use PersistentNode from zk-recipes to maintain one; for any \
+             other node, use set_data() to change its data"
         }
         (ErrorCode::BAD_VERSION, _) => return fmt_bad_version(f, *op, hints.expected_version),
         (ErrorCode::NO_AUTH, _) => {
@@ -379,8 +381,9 @@ mod tests {
             (
                 OpCode::CREATE2,
                 E::NODE_EXISTS,
-                "create \"/a/b\": the node already exists (NodeExists); use set_data() to change \
-                 its data",
+                "create \"/a/b\": the node already exists (NodeExists); an ephemeral node may \
+                 belong to another session and disappear with it, so use PersistentNode from \
+                 zk-recipes to maintain one; for any other node, use set_data() to change its data",
             ),
             (
                 OpCode::DELETE,
