@@ -97,12 +97,14 @@ async fn fs_c14_client_skips_server_that_sends_garbage() {
     ];
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let hostile = listener.local_addr().unwrap();
+    let (sent_sender, sent) = std::sync::mpsc::channel();
     tokio::spawn(async move {
-        for reply in replies.iter().cycle() {
+        for reply in replies.into_iter().cycle() {
             let (mut socket, _) = listener.accept().await.unwrap();
             let mut connect_request = [0; 49];
-            let _ = socket.read_exact(&mut connect_request).await;
-            let _ = socket.write_all(reply).await;
+            socket.read_exact(&mut connect_request).await.unwrap();
+            socket.write_all(reply).await.unwrap();
+            sent_sender.send(reply).unwrap();
         }
     });
     let server = embedded();
@@ -113,6 +115,8 @@ async fn fs_c14_client_skips_server_that_sends_garbage() {
         proxy.disconnect_all();
         wait_usable(&client).await;
     }
+    let sent: Vec<_> = sent.try_iter().take(replies.len()).collect();
+    assert_eq!(sent, replies);
 }
 
 #[tokio::test(start_paused = true)]
