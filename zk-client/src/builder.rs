@@ -595,6 +595,11 @@ impl ClientBuilder {
 
     /// Starts the client and waits until it is connected.
     ///
+    /// If the connect string has a chroot, this also reads that node within the rest of the
+    /// [connection timeout](Self::connection_timeout), and logs a warning if it does not exist. The
+    /// result of the read never fails the call. A server that enforces authentication rejects any
+    /// request without credentials, so pass them to [`auth`](Self::auth), not [`Client::add_auth`].
+    ///
     /// # Errors
     ///
     /// * [`Unreachable`](ErrorKind::Unreachable) if no session was established within the
@@ -618,6 +623,8 @@ impl ClientBuilder {
     fn start_and_wait(self) -> BoxFuture<'static, Result<Client, Error>> {
         Box::pin(async move {
             let timeout = self.connection_timeout;
+            let has_chroot = !self.chroot().is_root();
+            let started = Instant::now();
             let client = self.start()?;
             let failed = |kind| Error::new(OpCode::CREATE_SESSION, None, kind, Outcome::NotDone);
             let mut states = client.state_changes();
@@ -634,7 +641,13 @@ impl ClientBuilder {
                     Err(client.terminated_error(OpCode::CREATE_SESSION, None))
                 }
                 Some(SessionState::Closed) | None => Err(failed(ErrorKind::Closed)),
-                Some(_) => Ok(client),
+                Some(_) => {
+                    if has_chroot {
+                        let remaining = timeout.saturating_sub(started.elapsed());
+                        warn_if_chroot_is_missing(&client, remaining).await;
+                    }
+                    Ok(client)
+                }
             }
         })
     }
@@ -830,6 +843,18 @@ impl crate::__private::BuilderExt for ClientBuilder {
     fn seed(mut self, seed: u64) -> Self {
         self.seed = Some(seed);
         self
+    }
+}
+
+/// Logs a warning if the chroot does not exist. Readers would otherwise see only missing nodes,
+/// which most recipes treat as empty.
+async fn warn_if_chroot_is_missing(client: &Client, timeout: Duration) {
+    if let Ok(Some(chroot)) = tokio::time::timeout(timeout, client.missing_chroot()).await {
+        tracing::warn!(
+            session_id = %client.session_id(),
+            "the chroot {chroot} does not exist, so reads find nothing and writes fail; check the \
+             connect string, or create it using a client that connects without a chroot"
+        );
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests that ignore `ZK_TEST_SERVER`, because they need virtual time or our own server.
 
 mod cancel;
+mod chroot;
 mod close;
 mod config;
 mod connection;
@@ -44,8 +45,13 @@ fn embedded() -> TestServer {
 
 /// Returns a builder with the default settings for a client of an in-memory proxy.
 fn builder(proxy: &Proxy) -> ClientBuilder {
+    builder_with_hosts(proxy, "in-memory")
+}
+
+/// Like [`builder`], with the given connect string.
+fn builder_with_hosts(proxy: &Proxy, hosts: &str) -> ClientBuilder {
     let proxy = proxy.clone();
-    let builder = Client::builder("in-memory").unwrap().seed(testkit::seed());
+    let builder = Client::builder(hosts).unwrap().seed(testkit::seed());
     builder.connector(move |_| {
         let proxy = proxy.clone();
         async move { Ok(proxy.connect().await) }
