@@ -122,7 +122,7 @@ async fn or_set_data_completes_under_write_contention() {
     writers.shutdown().await;
 }
 
-/// The node would disappear with the other session, such as that of a killed process.
+/// The node would disappear with the other session, which may belong to a killed process.
 #[tokio::test]
 async fn ephemeral_or_set_data_fails_on_node_of_another_session() {
     let fixture = fixture("foreign-owner").await;
