@@ -317,6 +317,10 @@ impl Client {
     ///
     /// For the common `digest` scheme, `auth` is `"user:password"`.
     ///
+    /// A server that enforces authentication rejects the client on any earlier request, including a
+    /// ping or the chroot check in `connect`. For such a server, use
+    /// [`ClientBuilder::auth`](crate::ClientBuilder::auth) instead.
+    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {

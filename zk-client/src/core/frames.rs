@@ -222,7 +222,8 @@ impl<S: ReplyTo> SessionCore<S> {
     /// ping.
     fn on_authentication_required(&mut self, now: Time) {
         let reason = "the server requires authentication (SessionClosedRequireSaslAuth); configure \
-            SASL (ZK_SASL_USER or ZK_SASL_KEYTAB), or a scheme in the server's enforce.auth.schemes";
+            SASL (ZK_SASL_USER or ZK_SASL_KEYTAB), or a scheme in the server's \
+            enforce.auth.schemes, before connecting";
         self.on_login_failed(now, LoginError::Rejected(reason.to_owned()));
     }
 
