@@ -852,8 +852,8 @@ async fn warn_if_chroot_is_missing(client: &Client, timeout: Duration) {
     if let Ok(Some(chroot)) = tokio::time::timeout(timeout, client.missing_chroot()).await {
         tracing::warn!(
             session_id = %client.session_id(),
-            "the chroot {chroot} does not exist, so reads find nothing and writes fail; check the \
-             connect string, or create it using a client that connects without a chroot"
+            "the chroot {chroot:?} does not exist, so reads find nothing and writes fail; check \
+             the connect string, or create it using a client that connects without a chroot"
         );
     }
 }

@@ -21,7 +21,7 @@ async fn connect_warns_once_if_chroot_is_missing() {
     let (_server, proxy) = simulated();
     let client = chrooted(&proxy).connect().await.unwrap();
     assert_eq!(sent(&proxy), [OpCode::EXISTS]);
-    let warnings = log.lines_with("the chroot /app does not exist");
+    let warnings = log.lines_with("the chroot \"/app\" does not exist");
     assert_eq!(warnings.len(), 1, "{}", log.text());
 
     proxy.disconnect_all();
