@@ -232,7 +232,8 @@ struct MarkerState {
     next_number: i32,
     /// Whether no further transaction should use the marker.
     is_retired: bool,
-    /// Whether a transaction was canceled. Those after it may then never be able to commit.
+    /// Whether a transaction with [`OnCancel::Retire`] was canceled. Those after it may then never
+    /// be able to commit.
     ///
     /// `is_retired` does not imply that: a failed transaction can keep its number for a retry.
     has_canceled_transaction: bool,
@@ -261,10 +262,28 @@ impl MarkerReservation {
     }
 }
 
-/// Retires a marker if its transaction is canceled, and so may leave a gap in the numbers.
+/// What happens to a marker if its transaction is canceled.
+#[derive(Clone, Copy, Debug)]
+enum OnCancel {
+    /// The transaction may leave a gap in the numbers. A later one would then have to move to
+    /// another marker, which would not stop its lost attempt from committing late.
+    Retire,
+    /// The transaction checks versions, which stops a late attempt with any marker. A new marker
+    /// would cost the next call two round trips, so that it might time out too.
+    Keep,
+}
+
+/// Retires a marker if its transaction is canceled.
 struct CancelGuard<'m>(Option<&'m Marker>);
 
-impl CancelGuard<'_> {
+impl<'m> CancelGuard<'m> {
+    fn new(marker: &'m Marker, on_cancel: OnCancel) -> Self {
+        match on_cancel {
+            OnCancel::Retire => Self(Some(marker)),
+            OnCancel::Keep => Self(None),
+        }
+    }
+
     fn disarm(mut self) {
         self.0 = None;
     }
@@ -297,6 +316,7 @@ impl Marker {
         client: &Client,
         path: &ZPathBuf,
         reservation: &mut MarkerReservation,
+        on_cancel: OnCancel,
         build: impl Fn(&mut Multi<'_>),
     ) -> Result<bool, Error> {
         let reserved = reservation.0.take().map(|(_, number)| number);
@@ -334,7 +354,7 @@ impl Marker {
             retries < MAX_REORDERED_RETRIES && !self.state.lock().has_canceled_transaction
         };
 
-        let cancel_guard = CancelGuard(Some(self));
+        let cancel_guard = CancelGuard::new(self, on_cancel);
         let mut retries = 0;
         let result = loop {
             let failed = match commit(client, &with_marker, proof).await {
@@ -457,13 +477,18 @@ impl CommitMarkers {
     /// The check is atomic with the commit, because the transaction writes to a marker under that
     /// parent. If the parent has been deleted, the marker has been deleted too, so the write fails.
     ///
-    /// All calls with one `reservation` must have the same `parent_czxid`.
+    /// If `parent_czxid` is `Some`, the transaction must check versions, so that it cannot commit
+    /// twice. All calls with one `reservation` must have the same `parent_czxid`.
     pub(crate) async fn commit_fenced(
         &self,
         parent_czxid: Option<Zxid>,
         reservation: &mut MarkerReservation,
         build: impl Fn(&mut Multi<'_>),
     ) -> Result<bool, Error> {
+        let on_cancel = match parent_czxid {
+            Some(_) => OnCancel::Keep,
+            None => OnCancel::Retire,
+        };
         let _permit = self.pool.admit().await;
         let mut connection = ConnectionMonitor::new(&self.client);
         loop {
@@ -490,7 +515,8 @@ impl CommitMarkers {
                     Err(error) => return Err(error),
                 }
             }
-            if marker.commit(&client, &path, reservation, &build).await? {
+            let commit = marker.commit(&client, &path, reservation, on_cancel, &build);
+            if commit.await? {
                 return Ok(true);
             }
         }
@@ -547,8 +573,11 @@ impl CommitMarkers {
         let is_created = marker.state.lock().is_created;
         // This transaction writes only the marker, so it does no harm if it commits late.
         let reservation = &mut MarkerReservation::default();
-        if !is_created && !marker.commit(client, path, reservation, |_| {}).await? {
-            return Ok(false);
+        if !is_created {
+            let create = marker.commit(client, path, reservation, OnCancel::Retire, |_| {});
+            if !create.await? {
+                return Ok(false);
+            }
         }
         let parent = client.exists(&self.parent).send().await?;
         marker.state.lock().parent_czxid = parent.map(|stat| stat.czxid);

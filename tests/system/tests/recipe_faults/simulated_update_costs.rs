@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tests::recipe_fixture::{LONG_SESSION, stable_request_count};
-use tests::recipe_support::{assert_kind, ok, simulate};
+use tests::recipe_support::{assert_kind, fails, ok, simulate};
 use tests::server::{Connect as _, TestServer};
 use tokio::task::JoinSet;
+use zk_client::Outcome;
 use zk_proto::OpCode;
 use zk_recipes::DistributedBarrier;
 use zk_recipes::atomic::DistributedAtomicLong;
@@ -70,6 +71,21 @@ async fn simultaneous_increments_do_not_retry_in_lockstep() {
     assert_eq!(usize::try_from(total).unwrap(), CONTENDERS);
     let attempts = proxy.request_count(OpCode::MULTI);
     assert!(attempts < MAX_ATTEMPTS, "{attempts} attempts");
+}
+
+/// An add takes two round trips, or four if it has to create a commit marker.
+#[tokio::test(start_paused = true)]
+async fn add_that_times_out_during_its_commit_does_not_slow_down_later_adds() {
+    const ROUND_TRIP: Duration = Duration::from_millis(100);
+    let (_server, proxy, client) = simulate(TICK, LONG_SESSION).await;
+    ok(client.create("/count", 0_i64.to_be_bytes())).await;
+    let counter = DistributedAtomicLong::new(&client, "/count").unwrap();
+    proxy.latency(ROUND_TRIP / 2);
+    let add = || counter.add(1).timeout(ROUND_TRIP * 7 / 2);
+    assert_eq!(fails(add()).await.outcome(), Outcome::Unknown);
+    for expected in 2..=100 {
+        assert_eq!(ok(add()).await, expected);
+    }
 }
 
 #[tokio::test(start_paused = true)]
