@@ -34,7 +34,12 @@ async fn run_as_leader<F: Future>(
         // `run` cancels the job before another replica can become the leader.
         match term.run(job(term.fencing_token())).await {
             Ok(output) => break output,
-            Err(error) => eprintln!("{id} stopped leading: {error}"),
+            Err(error) => {
+                eprintln!("{id} stopped leading: {error}");
+                // If the session survives, the term would resume with the same fencing token, and
+                // a late write of the canceled job could overwrite newer ones.
+                latch.resign();
+            }
         }
     };
     // The job has finished, so a failure to leave must not replace its output.

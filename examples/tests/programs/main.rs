@@ -4,6 +4,7 @@
 //! server, its address is passed to the example with `--connect`.
 
 mod follow;
+mod leader_latch;
 mod migration;
 mod readme;
 #[cfg(unix)]

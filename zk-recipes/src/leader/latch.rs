@@ -73,7 +73,12 @@ use crate::sync::Mutex;
 ///             drop(term);
 ///             tokio::time::sleep(std::time::Duration::from_secs(1)).await;
 ///         }
-///         Err(stopped) => eprintln!("{stopped}"), // then wait for the next term
+///         Err(stopped) => {
+///             eprintln!("{stopped}");
+///             // If the session survives, the term would resume with the same fencing token, and
+///             // a late write of the canceled work could overwrite newer ones.
+///             latch.resign();
+///         }
 ///     }
 /// }
 /// # }
