@@ -103,6 +103,9 @@ pub enum ErrorKind {
     /// The session's [safety deadline](zk_client::Client::safe_for) has passed, but it is not yet
     /// known whether the session survived. Use [`verify`](crate::Guard::verify) to
     /// wait for the outcome.
+    ///
+    /// A lock that survives keeps its fencing token, so canceled work that wrote to a fenced
+    /// resource needs a new grant. See [`Guard::run`](crate::Guard::run).
     MayHaveExpired,
     /// The connection was lost, so the client cannot confirm that it still holds the lock.
     ///

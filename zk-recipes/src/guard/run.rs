@@ -91,6 +91,10 @@ impl Guard {
     ///   lock again.
     /// * [`Lost`](ErrorKind::Lost) if the lock is no longer held. Acquire it again.
     ///
+    /// A resumed guard has its old token, so do not resume work that wrote to a [fenced resource]:
+    /// a late write could overwrite newer ones. Drop every clone of the guard and acquire the lock
+    /// again. With a latch, first call [`resign`](crate::LeaderLatch::resign).
+    ///
     /// # Panics
     ///
     /// Panics unless called within a tokio runtime that has timers enabled.
@@ -98,6 +102,8 @@ impl Guard {
     /// # Cancellation
     ///
     /// Cancel safe if `work` is. Dropping the future drops `work`.
+    ///
+    #[doc = concat!("[fenced resource]: ", env!("CARGO_PKG_REPOSITORY"), "/blob/v", env!("CARGO_PKG_VERSION"), "/docs/sessions.md#fencing-tokens")]
     pub async fn run<F: IntoFuture>(&self, work: F) -> Result<F::Output, Error> {
         let mut runner = Runner::new(self);
         Supervised::new(&mut runner, pin!(work.into_future())).await
@@ -125,7 +131,8 @@ impl Guard {
     /// # Errors
     ///
     /// Same as [`run`](Self::run). With [`StopWhen::Suspended`], this also returns
-    /// [`Suspended`](ErrorKind::Suspended) as soon as the guard is suspended.
+    /// [`Suspended`](ErrorKind::Suspended) as soon as the guard is suspended. The guard may then
+    /// recover with its old token, so the caveat of `run` about resuming fenced work applies.
     ///
     /// # Panics
     ///
