@@ -178,6 +178,11 @@ impl<Q: RawQueue> QueueBuilder<Q> {
     /// Dead-letters an item after `deliveries` failed [attempts](super::Delivery::attempt). By
     /// default, there is no limit.
     ///
+    /// Choose the limit and the [backoff](Self::redelivery_backoff) so that they outlast an outage
+    /// of the handler's dependencies, or that outage dead-letters good items. With the default
+    /// backoff, five deliveries last about four seconds if the handler fails at once. The delays
+    /// are random, so only `initial` is certain for each retry.
+    ///
     /// Consumers enforce the limit, so give them all the same value.
     #[doc(alias("max_attempts", "delivery_limit", "maxReceiveCount"))]
     pub fn max_deliveries(mut self, deliveries: u32) -> Self {
