@@ -329,7 +329,8 @@ fn cli_message(error: &zk_client::Error) -> Option<&'static str> {
         }
         ErrorCode::NO_NODE => NO_NODE_MESSAGE,
         ErrorCode::NODE_EXISTS => {
-            "the node already exists (NodeExists); use `set` to change its data"
+            "the node already exists (NodeExists); unless it is ephemeral, use `set` to change its \
+             data"
         }
         ErrorCode::BAD_VERSION => {
             "the node's version does not match (BadVersion); use `stat` to see the current version"

@@ -223,7 +223,8 @@ fn zkcli_script_produces_expected_output() {
         output.stderr
     );
     let errors = [
-        "line 7: /app: the node already exists (NodeExists); use `set` to change its data",
+        "line 7: /app: the node already exists (NodeExists); unless it is ephemeral, use `set` to \
+         change its data",
         "line 27: /app/a: this shell has no matching watch on the node",
     ];
     let errors = errors.map(|error| format!("zk: {error}\n")).concat();
