@@ -64,6 +64,17 @@ async fn full_session_refuses_only_new_ephemeral_nodes() {
 }
 
 #[tokio::test]
+async fn nodes_created_in_a_multi_count_toward_the_limit() {
+    let (_server, _proxy, client) = setup().await;
+    let mut multi = client.multi();
+    for number in 0..4 {
+        multi.create(path(number), "").mode(CreateMode::Ephemeral);
+    }
+    multi.commit().await.unwrap();
+    assert_eq!(fill(&client, 100).await, 6);
+}
+
+#[tokio::test]
 async fn deleted_and_rejected_nodes_stop_counting_without_a_listing() {
     let (_server, proxy, client) = setup().await;
     for number in 0..20 {

@@ -10,7 +10,9 @@ use zk_client::__private::ClientExt as _;
 use zk_client::{Client, ErrorKind, EventKind, ExpiryPolicy, OpCode, Outcome, SessionState};
 use zk_server_lite::ZkEnsemble;
 
-use super::{builder, sent, simulated, start, start_outage, start_retrying, start_with_timeout};
+use super::{
+    builder, lose_reply, sent, simulated, start, start_outage, start_retrying, start_with_timeout,
+};
 use crate::support::{assert_fires, create_ephemeral, is_read_only, poll_once};
 
 const SESSION_TIMEOUT: Duration = Duration::from_secs(3);
@@ -87,6 +89,16 @@ async fn fs_c6_expiry_policy_determines_whether_new_session_starts() {
     let error = client.exists("/").await.unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::SessionExpired), "{error}");
     client.close().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_that_closes_on_expiry_retries_after_connection_loss() {
+    let (_server, proxy) = simulated();
+    let client = builder(&proxy).on_expiry(ExpiryPolicy::Close).connect();
+    let client = client.await.unwrap();
+    lose_reply(&proxy, OpCode::EXISTS);
+    client.exists("/").await.unwrap();
+    assert_eq!(proxy.request_count(OpCode::EXISTS), 2);
 }
 
 #[tokio::test(start_paused = true)]

@@ -105,6 +105,22 @@ fn heartbeats_are_skipped_while_application_is_writing() {
 }
 
 #[test]
+fn rejected_writes_do_not_extend_deadline() {
+    for result in [ErrorCode::OK, ErrorCode::NO_AUTH, ErrorCode::BAD_VERSION] {
+        let mut script = Script::connected(config(1));
+        for _ in 0..20 {
+            script.advance(T / 10);
+            script.submit(OpCode::SET_DATA, "/a", None);
+            for request in script.sent() {
+                script.receive(&reply(request.xid, 5, result));
+            }
+        }
+        assert_eq!(script.states(), []);
+        assert_eq!(script.safe_ms() > 0, result == ErrorCode::OK, "{result}");
+    }
+}
+
+#[test]
 fn rejected_heartbeats_back_off_and_do_not_extend_deadline() {
     for result in [ErrorCode::SESSION_EXPIRED, ErrorCode::SESSION_MOVED] {
         let mut script = Script::holding(config(1));
