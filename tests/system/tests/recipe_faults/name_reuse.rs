@@ -158,6 +158,19 @@ async fn stale_delivery_cannot_affect_newer_claim_on_same_item() {
     }
 }
 
+/// A new claim is not watched yet, so its first read finds the next claim, which has the same owner.
+#[tokio::test]
+async fn deleted_claim_is_lost_although_its_session_has_claimed_the_item_again() {
+    let (fixture, client) = setup("reuse-own-claim").await;
+    put(&client, &fixture.path, "1").await;
+    let stale = take(&client, &fixture.path).await;
+    ok(client.delete(format!("{}-locks/{}", fixture.path, stale.node()))).await;
+    let current = take(&client, &fixture.path).await;
+    let error = fails(stale.run(std::future::pending::<()>())).await;
+    assert!(error.is_lost(), "{error}");
+    ok(current.ack()).await;
+}
+
 /// Releasing a stale claim must not delete another consumer's claim on the same item. The new claim
 /// is created while the delete is in flight, so checking the owner before deleting is not enough.
 #[tokio::test]

@@ -15,7 +15,7 @@ use tests::recipe_support::{TICK, child_names, create, fails, ok, simulate};
 use tests::server::TestServer;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
-use zk_client::{Client, CreateMode, OpCode};
+use zk_client::{Client, CreateMode, ErrorCode, OpCode};
 use zk_recipes::atomic::DistributedAtomicLong;
 use zk_recipes::queues::Put;
 use zk_recipes::{DistributedQueue, InterProcessMutex};
@@ -391,6 +391,21 @@ async fn lost_put_succeeds_if_earlier_put_on_shared_marker_is_canceled() {
     let queue = queue_at(&fixture.client, PATH);
     let last = fixture.lose_puts(&queue).await.pop().unwrap();
     ok(last).await;
+    assert_eq!(fixture.child_count(PATH).await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_put_succeeds_if_earlier_put_on_shared_marker_has_failed() {
+    let fixture = Fixture::start().await;
+    let proxy = &fixture.proxy;
+    let queue = queue_at(&fixture.client, PATH);
+    let mut puts = fixture.lose_puts(&queue).await;
+    proxy.reject(OpCode::MULTI, ErrorCode::QUOTA_EXCEEDED);
+    fails(puts.remove(0)).await;
+    proxy.heal();
+    // Without latency, an endless loop of requests would stop the clock instead of timing out.
+    proxy.latency(Duration::from_millis(5));
+    ok(puts.pop().unwrap()).await;
     assert_eq!(fixture.child_count(PATH).await, 1);
 }
 

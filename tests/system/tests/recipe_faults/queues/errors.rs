@@ -13,7 +13,7 @@ use tests::recipe_support::{
     setup_proxied, setup_proxied_pair, wait_disconnected,
 };
 use zk_client::ErrorKind::ReplyTooLarge;
-use zk_client::{ErrorCode, OpCode, Perms};
+use zk_client::{ErrorCode, OpCode, Outcome, Perms};
 use zk_recipes::DistributedQueue;
 use zk_recipes::error::ErrorKind;
 use zk_recipes::error::QueueError::TakeOutcomeUnknown;
@@ -173,6 +173,44 @@ async fn retried_ack_fails_if_claim_was_deleted() {
     let error = ok(ack).await.unwrap_err();
     assert!(error.is_lost(), "{error}");
     assert_eq!(drain(&mut consumer, 1).await, ["1"]);
+}
+
+/// Without its marker, nothing shows whether the put has committed, so it must not be retried.
+#[tokio::test]
+async fn put_has_unknown_outcome_if_its_reply_is_lost_and_its_marker_is_deleted() {
+    let (fixture, client, proxy, operator) = setup_proxied_pair("work-no-marker").await;
+    let queue = queue_at(&client, &fixture.path);
+    ok(queue.put("creates the marker")).await;
+    proxy.refuse(true);
+    proxy.disconnect_at_request(OpCode::MULTI, 1, RequestFate::Delivered);
+    let delete_marker = async {
+        fixture.wait_children(&operator, 2).await;
+        let markers = format!("{}-commits", fixture.path);
+        let marker = child_names(&operator, &markers).await.remove(0);
+        ok(operator.delete(format!("{markers}/{marker}"))).await;
+        proxy.heal();
+    };
+    let (error, ()) = tokio::join!(fails(queue.put("job")), delete_marker);
+    assert_eq!(error.outcome(), Outcome::Unknown, "{error}");
+    assert_eq!(fixture.children(&operator).await.len(), 2);
+}
+
+#[tokio::test]
+async fn refused_remove_has_unknown_outcome_only_if_it_has_removed_an_item() {
+    let (fixture, client, proxy, operator) = setup_proxied_pair("work-half-removed").await;
+    // With a lock path, each item takes one multi.
+    create(&client, format!("{}-locks", fixture.path), "").await;
+    let queue = DistributedIdQueue::new(&client, &fixture.path).unwrap();
+    ok(queue.put("1", "id")).await;
+    ok(queue.put("2", "id")).await;
+    let deny = proxy.before_request(OpCode::MULTI, 2, async {
+        ok(operator.set_acl(&fixture.path, [anyone(Perms::READ)])).await;
+    });
+    let ((), partial) = tokio::join!(biased; deny, fails(queue.remove("id")));
+    assert_eq!(partial.outcome(), Outcome::Unknown, "{partial}");
+    let refused = fails(queue.remove("id")).await;
+    assert_eq!(refused.outcome(), Outcome::NotDone, "{refused}");
+    assert_eq!(ok(queue.len()).await, 1);
 }
 
 #[tokio::test]

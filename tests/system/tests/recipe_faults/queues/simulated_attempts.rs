@@ -174,6 +174,23 @@ async fn multi_item_node_returns_when_its_last_delivery_ends() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn lost_moves_from_multi_item_node_are_applied_once() {
+    for fate in FATES {
+        let (_server, proxy, client) = simulate(TICK, TIMEOUT).await;
+        let items = ["x", "y", "z"];
+        put_multi(&client, &items.map(String::from)).await;
+        let mut consumer = strict_queue(&client, PATH).consume();
+        for _ in items {
+            let job = next_delivery(&mut consumer).await;
+            proxy.disconnect_at_request(OpCode::MULTI, 1, fate);
+            ok(job.dead_letter()).await;
+        }
+        assert_eq!(dead_letters(&client).await, items, "{fate:?}");
+        assert!(ok(queue(&client).is_empty()).await);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn released_at_most_once_item_goes_to_back_without_attempt() {
     let (_server, _, client) = simulate(TICK, TIMEOUT).await;
     let plain = strict_queue(&client, PATH);

@@ -10,7 +10,7 @@ use testkit::cancel::drop_after;
 use testkit::proxy::RequestFate;
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::wait_state;
-use tests::recipe_support::queues::{CONSUME_MODES, next_delivery, queue_at};
+use tests::recipe_support::queues::{CONSUME_MODES, drain, next_delivery, queue_at};
 use tests::recipe_support::{
     TICK, anyone, assert_kind, assert_unreachable, child_names, fails, next_err, next_ok, ok,
     simulate,
@@ -227,6 +227,36 @@ async fn released_prefetched_item_does_not_count_as_attempt() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn prefetched_item_is_not_delivered_after_its_claim_is_lost() {
+    let (server, _, client) = simulate(TICK, TIMEOUT).await;
+    let operator = server.client(TIMEOUT).await;
+    let eager = DistributedQueue::builder(&client, PATH).prefetch(4);
+    let eager = eager.build().unwrap();
+    ok(eager.put_all(["1", "2"])).await;
+    let mut consumer = eager.consume();
+    assert_eq!(drain(&mut consumer, 1).await, ["1"]);
+    // The consumer releases a prefetched item after a second.
+    sleep(SECOND / 4).await;
+    let item = child_names(&operator, PATH).await.remove(0);
+    ok(operator.delete(format!("{PATH}/{item}"))).await;
+    ok(operator.delete(format!("{LOCKS}/{item}"))).await;
+    sleep(SECOND / 4).await;
+    fails(timeout(SECOND, consumer.next())).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn read_only_item_is_redelivered_after_consumer_crash() {
+    let (server, _, client) = simulate(TICK, TIMEOUT).await;
+    let other = server.client(TIMEOUT).await;
+    ok(queue(&client).put("job")).await;
+    let lost = next_delivery(&mut queue(&client).consume()).await;
+    let item = format!("{PATH}/{}", lost.node());
+    ok(other.set_acl(item, [anyone(Perms::READ)])).await;
+    server.kill_session(&client).await;
+    assert_eq!(drain(&mut queue(&other).consume(), 1).await, ["job"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn new_consumer_cleans_up_after_crash_if_item_was_removed() {
     let (server, proxy, client) = simulate(TICK, TIMEOUT).await;
     let operator = server.proxy().client(TIMEOUT).await;
@@ -367,6 +397,18 @@ async fn unreadable_item_does_not_affect_peek_or_later_takes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn take_fails_with_no_auth_if_item_may_not_be_deleted() {
+    let (_server, proxy, client) = simulate(TICK, TIMEOUT).await;
+    let queue = SimpleDistributedQueue::new(&client, PATH).unwrap();
+    ok(queue.put("job")).await;
+    ok(client.set_acl(PATH, [anyone(Perms::READ)])).await;
+    // Without latency, an endless loop of requests would stop the clock instead of timing out.
+    proxy.latency(Duration::from_millis(5));
+    let error = fails(queue.take()).await;
+    assert!(error.is_no_auth(), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn operations_fail_during_outage_and_never_take_effect_later() {
     let (_server, proxy, client) = simulate(TICK, TIMEOUT).await;
     let client = client.with_retry(Retry::new(RetryOneTime::new(SECOND)));
@@ -464,6 +506,18 @@ async fn poll_reports_unknown_outcome_of_canceled_take() {
     let error = queue.poll().await.unwrap_err();
     assert_kind!(error, Queue(TakeOutcomeUnknown { .. }));
     assert_eq!(error.outcome(), Outcome::Unknown);
+}
+
+#[tokio::test(start_paused = true)]
+async fn take_that_times_out_in_flight_has_unknown_outcome() {
+    let (_server, proxy, client) = simulate(TICK, TIMEOUT).await;
+    let queue = SimpleDistributedQueue::new(&client, PATH).unwrap();
+    ok(queue.put("job")).await;
+    proxy.disconnect_at_request(OpCode::MULTI, 1, RequestFate::Delivered);
+    proxy.refuse(true);
+    assert_unreachable(&fails(queue.take_timeout(SECOND)).await, Outcome::Unknown);
+    proxy.heal();
+    assert_eq!(ok(queue.take_cancelled()).await.unwrap(), "job");
 }
 
 #[tokio::test(start_paused = true)]
