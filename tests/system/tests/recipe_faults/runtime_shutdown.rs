@@ -11,7 +11,9 @@ use std::{panic, thread};
 use futures_util::StreamExt as _;
 use testkit::options::Options;
 use testkit::wait::with_timeout;
-use tests::recipe_fixture::LONG_SESSION;
+use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
+use tests::recipe_support::leader::{join_at, start_latch, wait_position};
+use tests::recipe_support::{assert_kind, fails};
 use tests::server::TestServer;
 use tokio::runtime::Builder;
 use tokio::spawn;
@@ -20,6 +22,7 @@ use zk_recipes::atomic::DistributedAtomicLong;
 use zk_recipes::cache::{CuratorCache, PersistentWatcher};
 use zk_recipes::config::{Configuration, TypedNode};
 use zk_recipes::discovery::{ServiceDiscovery, ServiceInstance};
+use zk_recipes::guard::LossReason;
 use zk_recipes::jobs::{Guarantee, Schedule, ScheduledJob};
 use zk_recipes::leader::LeaderObserver;
 use zk_recipes::locks::{
@@ -137,6 +140,23 @@ fn no_recipe_panics_when_its_runtime_shuts_down() {
         }
     }
     assert_eq!(panics.try_recv().ok(), None);
+}
+
+#[tokio::test]
+async fn leadership_fails_after_runtime_of_waiting_latch_shuts_down() {
+    let fixture = RecipeFixture::real("latch-runtime").await;
+    let client = fixture.client().await;
+    let _leader = join_at(&client, &fixture, "leader", 0).await;
+    let mut builder = Builder::new_multi_thread();
+    let runtime = builder.worker_threads(1).enable_all().build().unwrap();
+    let waiter = {
+        let _entered = runtime.enter();
+        start_latch(&client, &fixture, "waiter")
+    };
+    wait_position(&waiter, 1).await;
+    runtime.shutdown_background();
+    let error = fails(waiter.leadership()).await;
+    assert_kind!(error, Lost(LossReason::RuntimeShutdown));
 }
 
 #[test]

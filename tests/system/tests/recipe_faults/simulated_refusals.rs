@@ -11,7 +11,7 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use serde_json::{Value, json};
 use testkit::proxy::Proxy;
 use tests::recipe_fixture::wait_state;
-use tests::recipe_support::{TICK, anyone, child_names, create, simulate, unreadable};
+use tests::recipe_support::{TICK, anyone, child_names, create, fails, ok, simulate, unreadable};
 use tests::server::{Connect as _, TestServer};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
@@ -19,6 +19,7 @@ use tower::balance::p2c::Balance;
 use tower::load::Constant;
 use tower::{ServiceExt as _, service_fn};
 use zk_client::{BackgroundError, Client, ErrorCode, EventKind, OpCode, Perms};
+use zk_recipes::atomic::DistributedAtomicLong;
 use zk_recipes::cache::{CuratorCache, PersistentWatcher};
 use zk_recipes::config::{Configuration, TypedNode};
 use zk_recipes::discovery::{ServiceDiscovery, ServiceInstance, ServiceType};
@@ -586,4 +587,28 @@ async fn cache_reports_unreadable_node_and_adds_it_once_readable() {
     client.set_acl("/a/b", [anyone(Perms::ALL)]).await.unwrap();
     let is_cached = until(async || cache.get("/a/b/c").is_some());
     timeout(MAX_RECOVERY, is_cached).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn refused_latch_does_not_block_the_election() {
+    let (server, proxy, client) = simulate(TICK, SESSION).await;
+    let (reads, code) = READS;
+    proxy.reject_all(reads, code);
+    let refused = LeaderLatch::start(&client, "/a").unwrap();
+    assert!(fails(refused.leadership()).await.is_no_auth());
+    let healthy = LeaderLatch::start(&server.client(SESSION).await, "/a").unwrap();
+    drop(ok(healthy.leadership()).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn add_fails_with_no_auth_if_its_commit_marker_is_denied() {
+    let (_server, proxy, client) = simulate(TICK, SESSION).await;
+    let acl = [anyone(Perms::READ | Perms::WRITE)];
+    ok(client.create("/a", 7_i64.to_be_bytes()).acl(acl)).await;
+    // Without latency, an endless loop of requests would stop the clock instead of timing out.
+    proxy.latency(Duration::from_millis(5));
+    let counter = DistributedAtomicLong::new(&client, "/a").unwrap();
+    let error = fails(counter.add(1)).await;
+    assert!(error.is_no_auth(), "{error}");
+    assert_eq!(ok(counter.get()).await, 7);
 }

@@ -231,6 +231,16 @@ async fn timed_enter_has_unknown_outcome_only_if_member_may_have_been_counted() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn timed_enter_fails_if_member_may_not_withdraw() {
+    let (_server, _, client) = simulate(TICK, TIMEOUT).await;
+    create(&client, PATH, "").await;
+    let no_delete = Perms(Perms::ALL.0 & !Perms::DELETE.0);
+    ok(client.set_acl(PATH, [anyone(no_delete)])).await;
+    let error = fails(double_barrier(PATH, &client, 2).enter_timeout(TICK)).await;
+    assert!(error.is_no_auth(), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn timed_leave_reports_that_member_has_left() {
     let server = TestServer::simulated(TICK);
     let (client, proxy) = connect(&server).await;

@@ -6,16 +6,16 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use testkit::cancel::is_pending;
-use testkit::proxy::Proxy;
-use testkit::wait::eventually;
+use testkit::proxy::{HEARTBEAT, Proxy};
+use testkit::wait::{eventually, with_timeout};
 use tests::recipe_fixture::{holder, wait_state};
 use tests::recipe_support::locks::{TOLERANCE, is_read_only, new_mutex, simulated_server};
 use tests::recipe_support::{assert_kind, ok};
 use tests::server::Connect as _;
 use tokio::time::Instant;
 use zk_client::__private::ClientExt as _;
-use zk_client::{Client, SessionState};
-use zk_recipes::guard::StopWhen;
+use zk_client::{Client, ErrorCode, SessionState};
+use zk_recipes::guard::{LockState, StopWhen};
 use zk_recipes::{Error, Guard, InterProcessMutex};
 
 const SESSION_TIMEOUT: Duration = Duration::from_secs(9);
@@ -169,6 +169,23 @@ async fn lock_is_suspended_while_latency_is_too_high() {
         is_pending(changed.as_mut()).await,
         "the session state must not change"
     );
+}
+
+/// The connection stays healthy, so nothing but the clock changes the state.
+#[tokio::test(start_paused = true)]
+async fn state_changes_reports_suspended_at_safety_deadline_while_connected() {
+    let (proxy, client, guard) = connect_holder().await;
+    let mut states = guard.state_changes();
+    assert_eq!(states.next().await, Some(LockState::Held));
+    proxy.reject(HEARTBEAT, ErrorCode::SYSTEM_ERROR);
+    let started = Instant::now();
+    let safe_for = guard.safe_for();
+    assert_eq!(
+        with_timeout(states.next()).await,
+        Some(LockState::Suspended)
+    );
+    assert_about(started.elapsed(), safe_for);
+    assert!(client.state().is_connected());
 }
 
 /// A server that is partitioned from the quorum still replies to the client, but those replies do

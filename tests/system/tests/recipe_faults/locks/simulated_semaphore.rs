@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use testkit::proxy::{Proxy, RequestFate};
-use tests::recipe_support::assert_kind;
 use tests::recipe_support::locks::{create_contender, simulated_server};
+use tests::recipe_support::{assert_kind, fails, ok, unreadable};
 use tests::server::{Connect as _, TestServer};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -63,6 +63,19 @@ async fn stalled_holder_of_internal_mutex_is_reported_as_contention() {
     let (waited, ()) = tokio::join!(semaphore.acquire_timeout(Duration::ZERO), fill);
     assert!(waited.unwrap_err().is_timed_out());
     assert!(started.elapsed() < Duration::from_secs(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn acquire_fails_with_no_auth_if_locks_or_leases_are_unreadable() {
+    for child in ["locks", "leases"] {
+        let server = simulated_server();
+        let (client, _proxy) = connect(&server).await;
+        let path = format!("{PATH}/{child}");
+        ok(client.create(&path, "").with_parents()).await;
+        ok(client.set_acl(&path, [unreadable()])).await;
+        let error = fails(semaphore(&client, 1).acquire()).await;
+        assert!(error.is_no_auth(), "{child}: {error}");
+    }
 }
 
 /// The create is pipelined with the release of the internal mutex. If it has to be retried, another

@@ -15,10 +15,10 @@ use tests::recipe_fixture::{
 use tests::recipe_support::locks::{
     LOCK_PATH, acquire_and_release, count_op, new_mutex, proxied, simulated_server,
 };
-use tests::recipe_support::{ok, wait_for};
+use tests::recipe_support::{assert_kind, child_names, create, fails, ok, wait_for};
 use tokio::task::JoinHandle;
 use zk_client::{Client, SessionState};
-use zk_proto::{OpCode, SessionId};
+use zk_proto::{ErrorCode, OpCode, SessionId};
 use zk_recipes::error::ErrorKind;
 use zk_recipes::guard::{LockState, LossReason};
 use zk_server_lite::{AfterDrop, Operation, ZkServer};
@@ -105,6 +105,42 @@ async fn watcher_still_reports_lost_lock_after_guard_is_dropped() {
     assert_eq!(watcher.state(), LockState::Lost(LossReason::SessionEnded));
     drop(guard);
     assert_eq!(watcher.state(), LockState::Lost(LossReason::SessionEnded));
+}
+
+#[tokio::test(start_paused = true)]
+async fn verify_rejects_another_node_with_the_same_name() {
+    let (client, proxy) = proxied(&simulated_server(), LONG_SESSION).await;
+    let guard = ok(new_mutex(&client).acquire()).await;
+    // The holder fails to set its watch again, so only `verify` can notice the replacement.
+    proxy.reject(OpCode::GET_DATA, ErrorCode::NO_AUTH);
+    ok(client.set_data(guard.path(), "")).await;
+    wait_for("the lock is suspended", async || !guard.is_held()).await;
+    ok(client.delete(guard.path())).await;
+    ok(client.create(guard.path(), "")).await;
+    proxy.heal();
+    assert_kind!(fails(guard.verify()).await, Lost(LossReason::NodeDeleted));
+}
+
+#[tokio::test(start_paused = true)]
+async fn contender_rejoins_if_its_node_is_deleted_before_its_first_listing() {
+    let server = simulated_server();
+    let (client, proxy) = proxied(&server, LONG_SESSION).await;
+    let operator = server.client(LONG_SESSION).await;
+    create(&operator, LOCK_PATH, "").await;
+    // Without latency, an endless loop of requests would stop the clock instead of timing out.
+    proxy.latency(Duration::from_millis(5));
+    let delete = proxy.before_request(OpCode::GET_CHILDREN2, 1, async {
+        wait_for("the node exists", async || {
+            child_count(&operator).await == 1
+        })
+        .await;
+        let name = child_names(&operator, LOCK_PATH).await.remove(0);
+        ok(operator.delete(format!("{LOCK_PATH}/{name}"))).await;
+    });
+    let mutex = new_mutex(&client);
+    let ((), guard) = tokio::join!(biased; delete, ok(mutex.acquire()));
+    ok(guard.verify()).await;
+    assert_eq!(proxy.request_count(OpCode::CREATE2), 2);
 }
 
 /// Blocking work cannot be canceled. If another client may have acquired the lock while the work

@@ -279,6 +279,21 @@ async fn closed_latch_keeps_leadership_for_blocking_step() {
     assert_held_until_end(step, &other, &fixture.path).await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn blocking_step_of_resigned_leader_fails_if_safety_deadline_has_passed() {
+    let (client, proxy) = proxied(&simulated_server(), LONG_SESSION).await;
+    let latch = LeaderLatch::start(&client, "/leader").unwrap();
+    let (mut step, work) = blocking_step();
+    let task = ok(latch.leadership()).await.spawn_blocking(|_| work());
+    ok(&mut step.started).await;
+    assert!(latch.resign());
+    proxy.blackhole(true);
+    // Paused time does not advance by itself while blocking work runs.
+    tokio::time::advance(LONG_SESSION).await;
+    drop(step);
+    assert_eq!(fails(task).await.outcome(), Outcome::Unknown);
+}
+
 #[tokio::test]
 async fn delivery_keeps_its_claim_for_spawned_work() {
     let (fixture, client, other) = setup("delivery").await;
