@@ -592,8 +592,8 @@ async fn cache_reports_unreadable_node_and_adds_it_once_readable() {
 #[tokio::test(start_paused = true)]
 async fn refused_latch_does_not_block_the_election() {
     let (server, proxy, client) = simulate(TICK, SESSION).await;
-    let (reads, code) = READS;
-    proxy.reject_all(reads, code);
+    // The latch is first in the queue, but cannot watch its node.
+    proxy.reject(OpCode::GET_DATA, ErrorCode::NO_AUTH);
     let refused = LeaderLatch::start(&client, "/a").unwrap();
     assert!(fails(refused.leadership()).await.is_no_auth());
     let healthy = LeaderLatch::start(&server.client(SESSION).await, "/a").unwrap();

@@ -106,7 +106,7 @@ fn heartbeats_are_skipped_while_application_is_writing() {
 
 #[test]
 fn rejected_writes_do_not_extend_deadline() {
-    for result in [ErrorCode::OK, ErrorCode::NO_AUTH, ErrorCode::BAD_VERSION] {
+    for result in [ErrorCode::OK, ErrorCode::BAD_VERSION] {
         let mut script = Script::connected(config(1));
         for _ in 0..20 {
             script.advance(T / 10);

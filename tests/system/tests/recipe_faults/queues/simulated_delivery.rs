@@ -246,8 +246,10 @@ async fn prefetched_item_is_not_delivered_after_its_claim_is_lost() {
 
 #[tokio::test(start_paused = true)]
 async fn read_only_item_is_redelivered_after_consumer_crash() {
-    let (server, _, client) = simulate(TICK, TIMEOUT).await;
-    let other = server.client(TIMEOUT).await;
+    let (server, proxy, client) = simulate(TICK, TIMEOUT).await;
+    let other = proxy.client(TIMEOUT).await;
+    // Without latency, an endless loop of requests would stop the clock instead of timing out.
+    proxy.latency(Duration::from_millis(5));
     ok(queue(&client).put("job")).await;
     let lost = next_delivery(&mut queue(&client).consume()).await;
     let item = format!("{PATH}/{}", lost.node());
