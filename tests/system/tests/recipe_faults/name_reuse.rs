@@ -158,7 +158,7 @@ async fn stale_delivery_cannot_affect_newer_claim_on_same_item() {
     }
 }
 
-/// A new claim is not watched yet, so its first read finds the next claim, which has the same owner.
+/// The first claim is not watched yet, so its first read finds the second, with the same owner.
 #[tokio::test]
 async fn deleted_claim_is_lost_although_its_session_has_claimed_the_item_again() {
     let (fixture, client) = setup("reuse-own-claim").await;
