@@ -350,7 +350,8 @@ impl LeaderLatch {
 
     /// Ends the current term and rejoins the election at the back of the queue.
     ///
-    /// Returns `false` and does nothing if this latch is not the leader. This method does not wait
+    /// Returns `false` and does nothing if this latch has no term. A suspended term ends too,
+    /// although [`is_leading`](Self::is_leading) returns `false` for it. This method does not wait
     /// for the server.
     ///
     /// The term ends with [`Resigned`](LossReason::Resigned), which cancels any work started

@@ -29,7 +29,8 @@ pub enum LeaderState {
     Leading(FencingToken),
     /// The participant is the leader but is disconnected, so it cannot confirm its leadership.
     ///
-    /// No other participant has taken over yet. See [`LockState::Suspended`].
+    /// Once the [safety deadline](zk_client::Client::safe_for) has passed, another participant may
+    /// have taken over. See [`LockState::Suspended`].
     Suspended(FencingToken),
     /// The participant lost leadership and is rejoining the queue.
     Lost {
