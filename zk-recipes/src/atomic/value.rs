@@ -19,7 +19,7 @@ use crate::operation::{Operation, WriteFlag};
 use crate::session::backoff::ConflictBackoff;
 use crate::session::{ConnectionMonitor, with_unlimited_retry};
 use crate::znode::commit_marker::{
-    CommitMarkers, MarkerReservation, commit_unmarked, is_commit_marker,
+    CommitMarkers, MarkerReservation, TransactionKind, commit_unmarked, is_commit_marker,
 };
 use crate::znode::{ANY_VERSION, check_size, child_path, create_if_absent, validate_path};
 
@@ -358,6 +358,10 @@ impl DistributedAtomicValue {
             Precondition::Version(_, czxid) => Some(czxid),
             Precondition::Absent | Precondition::Exists => None,
         };
+        let kind = match precondition {
+            Precondition::Version(..) => TransactionKind::CompareAndSet,
+            Precondition::Absent | Precondition::Exists => TransactionKind::Other,
+        };
         let mut unknown_outcome = None;
         let build = |multi: &mut Multi<'_>| {
             flag.set();
@@ -375,7 +379,7 @@ impl DistributedAtomicValue {
         };
         let written = loop {
             let written = match &self.inner.commit_markers {
-                Some(markers) => markers.commit_fenced(czxid, reservation, build).await,
+                Some(markers) => markers.commit_fenced(czxid, kind, reservation, build).await,
                 None => commit_unmarked(&self.inner.client, build)
                     .await
                     .map(|()| true),

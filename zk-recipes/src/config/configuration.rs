@@ -32,7 +32,7 @@ use crate::job::describe;
 use crate::operation::{Operation, WriteFlag};
 use crate::session::with_unlimited_retry;
 use crate::stream::Changes;
-use crate::znode::commit_marker::{CommitMarkers, MarkerReservation};
+use crate::znode::commit_marker::{CommitMarkers, MarkerReservation, TransactionKind};
 use crate::znode::{MAX_DATA_BYTES, check_limit, create_if_absent, validate_path};
 
 /// The maximum depth of the cached subtree, which matches the JSON nesting limit.
@@ -581,7 +581,9 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
                 flag.set();
                 let markers = &self.inner.commit_markers;
                 let reservation = &mut MarkerReservation::default();
-                markers.commit_fenced(czxid, reservation, add).await
+                // Two updates can both commit, for example if one of them only adds a key.
+                let kind = TransactionKind::Other;
+                markers.commit_fenced(czxid, kind, reservation, add).await
             } else {
                 let mut multi = client.multi();
                 add(&mut multi);

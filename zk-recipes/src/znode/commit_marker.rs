@@ -232,8 +232,7 @@ struct MarkerState {
     next_number: i32,
     /// Whether no further transaction should use the marker.
     is_retired: bool,
-    /// Whether a transaction with [`OnCancel::Retire`] was canceled. Those after it may then never
-    /// be able to commit.
+    /// Whether a transaction was canceled. Those after it may then never be able to commit.
     ///
     /// `is_retired` does not imply that: a failed transaction can keep its number for a retry.
     has_canceled_transaction: bool,
@@ -262,38 +261,38 @@ impl MarkerReservation {
     }
 }
 
-/// What happens to a marker if its transaction is canceled.
-#[derive(Clone, Copy, Debug)]
-enum OnCancel {
-    /// The transaction may leave a gap in the numbers. A later one would then have to move to
-    /// another marker, which would not stop its lost attempt from committing late.
-    Retire,
-    /// The transaction checks versions, which stops a late attempt with any marker. A new marker
-    /// would cost the next call two round trips, so that it might time out too.
-    Keep,
+/// Determines whether a transaction may use a marker after a canceled one.
+///
+/// A canceled transaction may leave a gap in the numbers, so that the next one has to move to
+/// another marker. If both of them then commit late, the second is applied twice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TransactionKind {
+    /// Writes the marker's parent, and checks its version. One such write invalidates the other, so
+    /// they cannot both commit late, and the marker is kept for them.
+    ///
+    /// A new marker costs two round trips, so after one timeout, every later call could time out.
+    CompareAndSet,
+    /// Any other transaction, even one that checks the versions of some nodes.
+    Other,
 }
 
-/// Retires a marker if its transaction is canceled.
-struct CancelGuard<'m>(Option<&'m Marker>);
+/// Records that a transaction was canceled, and retires its marker unless its kind allows reuse.
+struct CancelGuard<'m> {
+    marker: Option<&'m Marker>,
+    kind: TransactionKind,
+}
 
-impl<'m> CancelGuard<'m> {
-    fn new(marker: &'m Marker, on_cancel: OnCancel) -> Self {
-        match on_cancel {
-            OnCancel::Retire => Self(Some(marker)),
-            OnCancel::Keep => Self(None),
-        }
-    }
-
+impl CancelGuard<'_> {
     fn disarm(mut self) {
-        self.0 = None;
+        self.marker = None;
     }
 }
 
 impl Drop for CancelGuard<'_> {
     fn drop(&mut self) {
-        if let Some(marker) = self.0 {
+        if let Some(marker) = self.marker {
             let mut state = marker.state.lock();
-            state.is_retired = true;
+            state.is_retired |= self.kind != TransactionKind::CompareAndSet;
             state.has_canceled_transaction = true;
         }
     }
@@ -315,8 +314,8 @@ impl Marker {
         self: &Arc<Self>,
         client: &Client,
         path: &ZPathBuf,
+        kind: TransactionKind,
         reservation: &mut MarkerReservation,
-        on_cancel: OnCancel,
         build: impl Fn(&mut Multi<'_>),
     ) -> Result<bool, Error> {
         let reserved = reservation.0.take().map(|(_, number)| number);
@@ -354,7 +353,10 @@ impl Marker {
             retries < MAX_REORDERED_RETRIES && !self.state.lock().has_canceled_transaction
         };
 
-        let cancel_guard = CancelGuard::new(self, on_cancel);
+        let cancel_guard = CancelGuard {
+            marker: Some(self),
+            kind,
+        };
         let mut retries = 0;
         let result = loop {
             let failed = match commit(client, &with_marker, proof).await {
@@ -465,7 +467,8 @@ impl CommitMarkers {
         reservation: &mut MarkerReservation,
         build: impl Fn(&mut Multi<'_>),
     ) -> Result<(), Error> {
-        self.commit_fenced(None, reservation, build).await.map(drop)
+        let commit = self.commit_fenced(None, TransactionKind::Other, reservation, build);
+        commit.await.map(drop)
     }
 
     /// Like [`commit`](Self::commit), but first checks that the parent of the marker nodes has not
@@ -477,18 +480,14 @@ impl CommitMarkers {
     /// The check is atomic with the commit, because the transaction writes to a marker under that
     /// parent. If the parent has been deleted, the marker has been deleted too, so the write fails.
     ///
-    /// If `parent_czxid` is `Some`, the transaction must check versions, so that it cannot commit
-    /// twice. All calls with one `reservation` must have the same `parent_czxid`.
+    /// All calls with one `reservation` must have the same `parent_czxid`.
     pub(crate) async fn commit_fenced(
         &self,
         parent_czxid: Option<Zxid>,
+        kind: TransactionKind,
         reservation: &mut MarkerReservation,
         build: impl Fn(&mut Multi<'_>),
     ) -> Result<bool, Error> {
-        let on_cancel = match parent_czxid {
-            Some(_) => OnCancel::Keep,
-            None => OnCancel::Retire,
-        };
         let _permit = self.pool.admit().await;
         let mut connection = ConnectionMonitor::new(&self.client);
         loop {
@@ -501,7 +500,7 @@ impl CommitMarkers {
                 continue;
             };
             let reserved = reservation.marker(session);
-            let marker = reserved.unwrap_or_else(|| self.take_marker(session));
+            let marker = reserved.unwrap_or_else(|| self.take_marker(session, kind));
             let client = self.client.with_session(marker.session);
             let path = self.parent.join(marker.path.name().unwrap_or_default());
             let path = path.expect("the name comes from a valid path");
@@ -515,7 +514,7 @@ impl CommitMarkers {
                     Err(error) => return Err(error),
                 }
             }
-            let commit = marker.commit(&client, &path, reservation, on_cancel, &build);
+            let commit = marker.commit(&client, &path, kind, reservation, &build);
             if commit.await? {
                 return Ok(true);
             }
@@ -523,14 +522,18 @@ impl CommitMarkers {
     }
 
     /// Picks a marker from the pool, or adds one.
-    fn take_marker(&self, session: SessionId) -> Arc<Marker> {
+    fn take_marker(&self, session: SessionId, kind: TransactionKind) -> Arc<Marker> {
+        let has_our_parent =
+            |marker: &Marker| marker.path.parent() == Some(self.server_parent.as_path());
         let mut markers = self.pool.markers.lock();
         markers.retain(|PooledMarker { marker, .. }| {
-            marker.session == session && !marker.state.lock().is_retired
+            let state = marker.state.lock();
+            let is_unsafe = state.has_canceled_transaction
+                && kind != TransactionKind::CompareAndSet
+                && has_our_parent(marker);
+            marker.session == session && !state.is_retired && !is_unsafe
         });
-        let is_ours = |&index: &usize| {
-            markers[index].marker.path.parent() == Some(self.server_parent.as_path())
-        };
+        let is_ours = |&index: &usize| has_our_parent(&markers[index].marker);
         let ours: Vec<_> = (0..markers.len()).filter(is_ours).collect();
         let is_idle = |&&index: &&usize| Arc::strong_count(&markers[index].marker) == 1;
         // Sharing the least recently used marker keeps its transactions far apart, so that threads
@@ -574,7 +577,7 @@ impl CommitMarkers {
         // This transaction writes only the marker, so it does no harm if it commits late.
         let reservation = &mut MarkerReservation::default();
         if !is_created {
-            let create = marker.commit(client, path, reservation, OnCancel::Retire, |_| {});
+            let create = marker.commit(client, path, TransactionKind::Other, reservation, |_| {});
             if !create.await? {
                 return Ok(false);
             }

@@ -3,6 +3,7 @@
 //! That can happen on Apache ZooKeeper, but not on our server, so the proxy emulates it with
 //! [`RequestFate::Late`].
 
+use std::collections::BTreeMap;
 use std::pin::{Pin, pin};
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
 use zk_client::{Client, CreateMode, ErrorCode, OpCode};
 use zk_recipes::atomic::DistributedAtomicLong;
+use zk_recipes::config::Configuration;
 use zk_recipes::queues::Put;
 use zk_recipes::{DistributedQueue, InterProcessMutex};
 
@@ -111,6 +113,35 @@ impl Fixture {
         self.proxy.refuse(true);
         assert!(timeout(TICK, self.mutex().acquire()).await.is_err());
         self.proxy.heal();
+    }
+
+    /// Cancels `call` after its transaction has become late.
+    async fn cancel_late_call(&self, call: impl Future) {
+        self.hold(OpCode::MULTI, 1);
+        self.proxy.refuse(true);
+        assert!(timeout(TICK, call).await.is_err());
+        self.proxy.heal();
+        sleep(SETTLE).await;
+    }
+
+    /// Runs `call` after [`cancel_late_call`](Self::cancel_late_call), and makes it late too. If its
+    /// retry fails, both late transactions are applied before it can move to another marker.
+    async fn commit_both_late_if_retry_fails<F: Future>(&self, call: F) -> F::Output {
+        self.hold(OpCode::MULTI, 1);
+        let release = async {
+            self.proxy.before_request(OpCode::MULTI, 2, async {}).await;
+            self.proxy.release_late_request();
+            self.proxy.before_request(HEARTBEAT, 1, async {}).await;
+            self.proxy.release_late_request();
+            std::future::pending().await
+        };
+        let output = tokio::select! {
+            biased;
+            never = release => never,
+            output = call => output,
+        };
+        self.proxy.heal();
+        output
     }
 
     async fn child_count(&self, path: &str) -> usize {
@@ -482,4 +513,55 @@ async fn late_set_of_missing_counter_does_not_overwrite_newer_value() {
     ok(counter(client).set(3)).await;
     fixture.commit_late().await;
     assert_eq!(ok(counter(client).get()).await, 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_add_after_canceled_late_add_is_applied_once_with_few_transactions() {
+    /// Waiting for the canceled add would take 32 retries, each with a no-op.
+    const MAX_TRANSACTIONS: usize = 10;
+    let fixture = Fixture::start().await;
+    let proxy = &fixture.proxy;
+    let counter = counter(&fixture.client);
+    ok(counter.add(0)).await;
+    ok(counter.add(0)).await;
+    fixture.cancel_late_call(counter.add(10)).await;
+    ok(fixture.commit_both_late_if_retry_fails(counter.add(1))).await;
+    assert_eq!(ok(counter.get()).await % 10, 1);
+
+    fixture.cancel_late_call(counter.add(10)).await;
+    proxy.clear_requests();
+    fixture.hold(OpCode::MULTI, 1);
+    ok(counter.add(1)).await;
+    let transactions = proxy.request_count(OpCode::MULTI) + proxy.request_count(HEARTBEAT);
+    assert!(transactions <= MAX_TRANSACTIONS, "{transactions}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_set_after_canceled_late_add_is_applied_once() {
+    let fixture = Fixture::start().await;
+    let client = &fixture.client;
+    let counter = counter(client);
+    ok(counter.add(0)).await;
+    ok(counter.add(0)).await;
+    let version = async || ok(client.get_data("/counter")).await.stat.version;
+    let before = version().await;
+    fixture.cancel_late_call(counter.add(10)).await;
+    ok(fixture.commit_both_late_if_retry_fails(counter.set(1))).await;
+    let writes = version().await - before;
+    assert!(writes <= 2, "{writes} writes for two calls");
+}
+
+/// Adding a key does not invalidate the other update, so version checks do not prevent this.
+#[tokio::test(start_paused = true)]
+async fn late_configuration_update_after_canceled_late_update_is_applied_once() {
+    type Keys = BTreeMap<String, u32>;
+    let fixture = Fixture::start().await;
+    create(&fixture.client, "/config/count", "0").await;
+    let config = Configuration::<Keys>::start(&fixture.client, "/config").unwrap();
+    let increment = || config.update(|keys| *keys.get_mut("count").unwrap() += 1);
+    ok(increment()).await;
+    let add_key = config.update(|keys| _ = keys.insert("new".into(), 0));
+    fixture.cancel_late_call(add_key).await;
+    ok(fixture.commit_both_late_if_retry_fails(increment())).await;
+    assert_eq!(ok(config.fetch_latest()).await["count"], 2);
 }
