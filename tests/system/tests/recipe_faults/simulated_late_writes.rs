@@ -124,8 +124,8 @@ impl Fixture {
         sleep(SETTLE).await;
     }
 
-    /// Runs `call` after [`cancel_late_call`](Self::cancel_late_call), and makes it late too. If its
-    /// retry fails, both late transactions are applied before it can move to another marker.
+    /// Runs `call` after [`cancel_late_call`](Self::cancel_late_call), and makes it late too. If
+    /// its retry fails, both late transactions are applied before it can move to another marker.
     async fn commit_both_late_if_retry_fails<F: Future>(&self, call: F) -> F::Output {
         self.hold(OpCode::MULTI, 1);
         let release = async {
