@@ -244,6 +244,13 @@ impl<'a, T: Send + 'a> Operation<'a, T> {
         self
     }
 
+    pub(crate) fn timeout_if_some(self, timeout: Option<Duration>) -> Self {
+        match timeout {
+            Some(timeout) => self.timeout(timeout),
+            None => self,
+        }
+    }
+
     /// Like [`timeout`](Self::timeout), but for an absolute deadline that several operations share.
     ///
     /// The deadline holds however late the operation is awaited. If it has passed by then, the

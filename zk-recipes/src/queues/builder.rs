@@ -12,7 +12,7 @@ use super::consumer::Source;
 use super::deferred_acks::DeferredAcks;
 use super::failures::Failures;
 use super::names::Kind;
-use super::put::Shared;
+use super::shared::Shared;
 use super::store::{ItemStore, MAX_BACKGROUND_ACKS, Options};
 use crate::error::{Error, ErrorKind};
 use crate::session::with_unlimited_retry;

@@ -41,6 +41,19 @@ pub(super) fn no_room(path: &str, timeout: Duration) -> Error {
     Error::timed_out(path, timeout).with_hint("room in the queue")
 }
 
+/// Converts the error of a put that was waiting for room. If `timeout` expired before anything was
+/// written, the result reports contention rather than an unresponsive server.
+pub(super) fn blocked_error(error: Error, timeout: Option<Duration>) -> Error {
+    let kind = error.client_error().map(zk_client::Error::kind);
+    let has_expired = matches!(kind, Some(zk_client::ErrorKind::DeadlineExceeded));
+    match timeout {
+        Some(timeout) if has_expired && error.outcome() == Outcome::NotDone => {
+            no_room(error.path(), timeout)
+        }
+        _ => error,
+    }
+}
+
 /// The room that a put found in the queue. No other put is admitted while this value exists.
 pub(super) struct Admission<'c> {
     pub(super) room: usize,

@@ -26,8 +26,10 @@
 // | `take` | Removes an item without claiming it | yes |
 // | `failures` | Records background failures for `flush` to report | no |
 // | `consumer` | Runs the consumer's event loop | yes |
-// | `put` | Runs puts, and batches those in the background | yes |
-// | `store` | Puts items, and retries a put whose reply was lost | yes |
+// | `put` | Defines a put and its options | yes |
+// | `put_buffer` | Batches background puts | yes |
+// | `shared` | Has the operations that all queue types share | yes |
+// | `store` | Adds, lists and removes items | yes |
 // | `capacity` | Makes puts wait while the queue is full | yes |
 //
 // # Claiming an item
@@ -64,10 +66,12 @@ mod kinds;
 mod names;
 mod prefetch_buffer;
 mod put;
+mod put_buffer;
 mod redelivery;
 mod serializer;
 #[cfg(feature = "queue-sharder")]
 mod sharder;
+mod shared;
 #[cfg(feature = "simple-queue")]
 mod simple;
 mod store;

@@ -1,33 +1,21 @@
-//! Operations that add items to a queue, either directly or in the background.
-//!
-//! A background put is sent to a task that batches multiple puts into one transaction. The task
-//! preserves the order of the puts.
+//! [`Put`], the request that adds items to a queue.
 
 use std::fmt;
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use pin_project_lite::pin_project;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
-use zk_client::__private::{BoxFuture, ClientExt as _, PendingItems};
-use zk_client::Outcome;
+use zk_client::__private::BoxFuture;
 
-use super::capacity::no_room;
-use super::failures::FailureCursor;
+use super::capacity::blocked_error;
 use super::serializer::{IntoItem, Serializer};
-use super::store::{ItemStore, MAX_BACKGROUND_ACKS, NewItem, QueuedItem};
+use super::shared::Shared;
+use super::store::{ItemStore, NewItem};
 use crate::error::{Error, ErrorKind};
-use crate::operation::{Operation, TimeLimit, WriteFlag};
-use crate::session::ConnectionMonitor;
-use crate::znode::MAX_DATA_BYTES;
-
-/// The capacity of the buffer for background puts.
-const MAX_BUFFERED_BYTES: u32 = 8 << 20;
-/// The maximum number of items in one batch of background puts.
-const MAX_BATCH_ITEMS: usize = 256;
+use crate::operation::{Operation, TimeLimit};
 
 pin_project! {
     /// A request to add items to a queue, returned by the `put` methods.
@@ -210,33 +198,9 @@ impl<'q> Put<'q> {
     pub async fn buffered(self) -> Result<(), Error> {
         tokio::task::coop::consume_budget().await;
         let timeout = self.time_limit.map(TimeLimit::timeout_from_now);
-        self.queue
-            .put_in_background(self.items?, timeout, self.fail_if_full)
-            .await
-    }
-}
-
-/// Applies an optional timeout to `operation`.
-fn with_timeout<'a, T: Send + 'a>(
-    operation: Operation<'a, T>,
-    timeout: Option<Duration>,
-) -> Operation<'a, T> {
-    match timeout {
-        Some(timeout) => operation.timeout(timeout),
-        None => operation,
-    }
-}
-
-/// Converts the error of a put that was waiting for room. If `timeout` expired before anything was
-/// written, the result reports contention rather than an unresponsive server.
-fn blocked_error(error: Error, timeout: Option<Duration>) -> Error {
-    let kind = error.client_error().map(zk_client::Error::kind);
-    let has_expired = matches!(kind, Some(zk_client::ErrorKind::DeadlineExceeded));
-    match timeout {
-        Some(timeout) if has_expired && error.outcome() == Outcome::NotDone => {
-            no_room(error.path(), timeout)
-        }
-        _ => error,
+        let items = self.items?;
+        let buffer = self.queue.put_buffer();
+        buffer.put(items, timeout, self.fail_if_full).await
     }
 }
 
@@ -253,7 +217,7 @@ async fn put_and_wait(
         store.path.as_str(),
         |written| async move { store.put(&items?, fail_if_full, &written).await },
     );
-    let Err(error) = with_timeout(put, timeout).await else {
+    let Err(error) = put.timeout_if_some(timeout).await else {
         return Ok(());
     };
     if !fail_if_full && time_limit == Some(TimeLimit::Timeout(Duration::ZERO)) {
@@ -295,298 +259,5 @@ impl fmt::Debug for Put<'_> {
             .field("time_limit", &self.time_limit)
             .field("fail_if_full", &self.fail_if_full)
             .finish()
-    }
-}
-
-/// The state shared by all clones of a queue handle.
-#[derive(Debug)]
-pub(super) struct Shared {
-    pub(super) store: Arc<ItemStore>,
-    background: OnceLock<BackgroundPuts>,
-}
-
-/// A handle to the task that batches background puts.
-#[derive(Debug)]
-struct BackgroundPuts {
-    commands: mpsc::UnboundedSender<Command>,
-    /// A semaphore that applies backpressure when the buffer is full. Each permit represents one
-    /// byte of buffer space.
-    buffer_permits: Arc<Semaphore>,
-    connection: ConnectionMonitor,
-}
-
-#[derive(Debug)]
-enum Command {
-    /// Adds items to the queue. The permit reserves buffer space for the items.
-    Put(BufferedPut, OwnedSemaphorePermit),
-    Flush(oneshot::Sender<()>),
-}
-
-/// The items of one background put.
-#[derive(Debug)]
-struct BufferedPut {
-    items: Vec<NewItem>,
-    pending: PendingItems,
-}
-
-impl Shared {
-    pub(super) fn new(store: ItemStore) -> Self {
-        Self {
-            store: Arc::new(store),
-            background: OnceLock::new(),
-        }
-    }
-
-    fn background(&self) -> &BackgroundPuts {
-        self.background.get_or_init(|| {
-            let (commands, receiver) = mpsc::unbounded_channel();
-            // The task exits once the last queue handle is dropped and the buffer is drained.
-            tokio::spawn(run_background_puts(Arc::clone(&self.store), receiver));
-            BackgroundPuts {
-                commands,
-                connection: ConnectionMonitor::new(&self.store.client),
-                buffer_permits: Arc::new(Semaphore::new(MAX_BUFFERED_BYTES as usize)),
-            }
-        })
-    }
-
-    fn closed_error(&self) -> Error {
-        Error::closed(&self.store.client, &self.store.path)
-    }
-
-    fn put_in_background(
-        &self,
-        items: Vec<NewItem>,
-        timeout: Option<Duration>,
-        fail_if_full: bool,
-    ) -> BoxFuture<'_, Result<(), Error>> {
-        Box::pin(async move {
-            self.store.check_limits(&items)?;
-            let size = u32::try_from(self.store.request_size(&items)).unwrap_or(MAX_BUFFERED_BYTES);
-            let background = self.background();
-            let client = &self.store.client;
-            if client.is_closing() || background.connection.state().is_final() {
-                return Err(self.closed_error());
-            }
-            let permits = || Arc::clone(&background.buffer_permits);
-            let permit = match permits().try_acquire_many_owned(size) {
-                Ok(permit) => permit,
-                Err(_) if fail_if_full => {
-                    return Err(no_room(self.store.path.as_str(), Duration::ZERO));
-                }
-                Err(_) => {
-                    let room =
-                        Operation::read(&self.store.user_client, self.store.path.as_str(), async {
-                            let permit = permits().acquire_many_owned(size).await;
-                            Ok(permit.expect("the semaphore is never closed"))
-                        });
-                    let permit = with_timeout(room, timeout).await;
-                    permit.map_err(|error| blocked_error(error, timeout))?
-                }
-            };
-            let pending = client.try_pending_items(items.len());
-            let pending = pending.ok_or_else(|| self.closed_error())?;
-            let command = Command::Put(BufferedPut { items, pending }, permit);
-            background
-                .commands
-                .send(command)
-                .map_err(|_| self.closed_error())
-        })
-    }
-
-    /// Bounds a query by the user's retry policy.
-    pub(super) fn read<'a, T: Send + 'a>(
-        &'a self,
-        query: impl Future<Output = Result<T, Error>> + Send + 'a,
-    ) -> Operation<'a, T> {
-        Operation::read(&self.store.user_client, self.store.path.as_str(), query)
-    }
-
-    // The following methods are here because the queue types are generic. As methods of those
-    // types, they would be compiled again for each item type.
-
-    pub(super) fn peek(&self) -> Operation<'_, Option<QueuedItem>> {
-        self.read(async { Ok(self.store.peek_many(1).await?.pop()) })
-    }
-
-    pub(super) fn peek_many(&self, count: usize) -> Operation<'_, Vec<QueuedItem>> {
-        self.read(self.store.peek_many(count))
-    }
-
-    pub(super) fn len(&self) -> Operation<'_, u32> {
-        self.read(self.store.len())
-    }
-
-    pub(super) fn is_empty(&self) -> Operation<'_, bool> {
-        self.read(self.store.is_empty())
-    }
-
-    pub(super) fn remove(&self, id: &str) -> Operation<'_, u32> {
-        let store = &self.store;
-        let id = id.to_owned();
-        let remove = |written| async move { store.remove(&id, &written).await };
-        Operation::staged_write(&store.user_client, store.path.as_str(), remove)
-    }
-
-    /// Waits for all background puts and acks, and then reports the failures that `failures` has
-    /// not seen.
-    pub(super) fn flush<'a>(&'a self, failures: &'a FailureCursor) -> Operation<'a, ()> {
-        let flushed = failures.report_after(self.wait_idle());
-        Operation::detached(&self.store.user_client, self.store.path.as_str(), flushed)
-    }
-
-    async fn wait_idle(&self) -> Result<(), Error> {
-        if let Some(background) = self.background.get() {
-            let (reply, done) = oneshot::channel();
-            let sent = background.commands.send(Command::Flush(reply));
-            sent.map_err(|_| self.closed_error())?;
-            done.await.map_err(|_| self.closed_error())?;
-        }
-        // Each background ack holds a permit, so all of them are free once the acks have completed.
-        drop(self.store.acks.acquire_many(MAX_BACKGROUND_ACKS).await);
-        self.store.deferred_acks.write(&self.store).await
-    }
-}
-
-/// Background puts that are committed in one transaction.
-struct Batch {
-    puts: Vec<BufferedPut>,
-    /// The buffer space that the puts occupy.
-    permits: Vec<OwnedSemaphorePermit>,
-    item_count: usize,
-    bytes: usize,
-}
-
-impl Batch {
-    /// Adds the puts that are waiting in `commands`, as long as they fit into one transaction and
-    /// the queue's `room`. Returns the command that ended the batch, if any.
-    fn fill(
-        &mut self,
-        commands: &mut mpsc::UnboundedReceiver<Command>,
-        room: usize,
-    ) -> Option<Command> {
-        let max_items = MAX_BATCH_ITEMS.min(room);
-        while let Ok(command) = commands.try_recv() {
-            match command {
-                Command::Put(put, permit)
-                    if self.item_count + put.items.len() <= max_items
-                        && self.bytes + permit.num_permits() <= MAX_DATA_BYTES =>
-                {
-                    self.item_count += put.items.len();
-                    self.bytes += permit.num_permits();
-                    self.puts.push(put);
-                    self.permits.push(permit);
-                }
-                other => return Some(other),
-            }
-        }
-        None
-    }
-}
-
-/// Batches buffered puts into transactions until the command channel closes.
-async fn run_background_puts(
-    store: Arc<ItemStore>,
-    mut commands: mpsc::UnboundedReceiver<Command>,
-) {
-    // The command that ended the previous batch.
-    let mut held_over = None;
-    loop {
-        let command = match held_over.take() {
-            Some(command) => command,
-            None => match commands.recv().await {
-                Some(command) => command,
-                None => return,
-            },
-        };
-        let (first, permit) = match command {
-            Command::Flush(reply) => {
-                // The caller of `flush` may have been canceled.
-                let _ = reply.send(());
-                continue;
-            }
-            Command::Put(first, permit) => (first, permit),
-        };
-        // Wait only until the queue has room for the first put, then batch as many further puts as
-        // fit. The queue might never have room for all buffered puts at once.
-        let fail_if_full = false;
-        let admission = store
-            .capacity
-            .admit(&store, first.items.len(), fail_if_full)
-            .await;
-        let mut batch = Batch {
-            item_count: first.items.len(),
-            bytes: store.request_size(&first.items),
-            puts: vec![first],
-            permits: vec![permit],
-        };
-        if let Ok(admission) = &admission {
-            held_over = batch.fill(&mut commands, admission.room);
-        }
-        let put = async {
-            let _reservation = admission?.reserve(batch.item_count);
-            put_batch(&store, batch.puts).await
-        };
-        if let Err(error) = put.await {
-            let context = "failed to add queue items in the background; the items may be lost";
-            // Every remaining batch fails too, and `close` or the client reports that once.
-            if error.is_final() && (store.client.is_closing() || error.is_auth_failed()) {
-                store.client.report_logged_error(context, error.clone());
-            } else {
-                store.client.report_background_error(context, error.clone());
-            }
-            store.failures.record(error);
-        }
-        drop(batch.permits);
-    }
-}
-
-/// Commits several puts in one transaction. If any put fails, returns the first error.
-async fn put_batch(store: &ItemStore, puts: Vec<BufferedPut>) -> Result<(), Error> {
-    let items: Vec<_> = puts.iter().flat_map(|put| &put.items).cloned().collect();
-    let put = put_at_least_once(store, &items).await;
-    if put.is_ok() {
-        for put in puts {
-            put.pending.confirm();
-        }
-        return Ok(());
-    }
-    let is_rejected = |error: &Error| {
-        let outcome = error.client_error().map(zk_client::Error::outcome);
-        outcome == Some(Outcome::NotDone) && !error.is_final()
-    };
-    if puts.len() == 1 || !put.as_ref().is_err_and(is_rejected) {
-        return put;
-    }
-    // Retry the puts individually, so that a rejected put does not fail the others.
-    let mut result = Ok(());
-    for put in puts {
-        let retried = put_at_least_once(store, &put.items).await;
-        if retried.is_ok() {
-            put.pending.confirm();
-        }
-        if result.is_ok() {
-            result = retried;
-        }
-    }
-    result
-}
-
-/// Adds `items`, and sends them again if their outcome is unknown. There is no caller who could
-/// decide, and a duplicate is better than a lost item.
-async fn put_at_least_once(store: &ItemStore, items: &[NewItem]) -> Result<(), Error> {
-    let mut connection = ConnectionMonitor::new(&store.client);
-    let written = WriteFlag::default();
-    loop {
-        let put = store.put_ignoring_capacity(items, &written).await;
-        let is_reply_lost =
-            |error: &Error| error.outcome() == Outcome::Unknown && error.is_transient();
-        if !put.as_ref().is_err_and(is_reply_lost) {
-            return put;
-        }
-        let is_closed = connection.wait_connected().await.session().is_none();
-        if is_closed {
-            return put;
-        }
     }
 }
