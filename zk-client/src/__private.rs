@@ -6,11 +6,12 @@ use std::error::Error as StdError;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use zk_proto::session::SessionPassword;
 use zk_proto::{OpCode, SessionId, ZPath, ZPathBuf, Zxid};
 
-use crate::background_delete::queue::Job;
+use crate::background_delete::queue::{Cleanup, Job};
 pub use crate::builder::open_address;
 #[cfg(feature = "config")]
 pub use crate::config::parse_duration;
@@ -131,12 +132,23 @@ pub trait ClientExt {
     /// [reported](Client::background_errors) and retried with backoff until the session ends.
     fn delete_unique_in_background(&self, path: ZPath<'_>);
 
-    /// Like [`delete_unique_in_background`](Self::delete_unique_in_background), but first waits for
+    /// Returns how many times the client has lost writes with a connection.
+    fn loss_count(&self) -> u64;
+
+    /// Runs `cleanup` in the background, once an unanswered write can no longer commit.
+    /// `loss_count` is the [count](Self::loss_count) from before that write was sent.
+    ///
+    /// If the count is unchanged, `cleanup` runs at once. It must send a request, which the server
+    /// handles after the write. If the count has changed by the time of its reply, it runs after
     /// the session timeout or 30 seconds, whichever is longer.
     ///
-    /// Use it for a node that keeps a lost write from committing late. Nothing waits for this
-    /// delete, so the node must be ephemeral.
-    fn delete_unique_after_late_writes(&self, path: ZPath<'_>);
+    /// `cleanup` gets this view without retries, and is called again after a failure. It must not
+    /// own a `Client`. Nothing waits for it, so the nodes that it deletes should be ephemeral.
+    fn clean_up_after_write(
+        &self,
+        loss_count: u64,
+        cleanup: impl Fn(Client) -> BoxFuture<'static, Result<(), Error>> + Send + Sync + 'static,
+    );
 
     /// Waits until the server has accepted or refused the pending background deletes of uniquely
     /// named children of `parent`.
@@ -207,6 +219,13 @@ pub trait ClientExt {
     ///
     /// The lock guards and queue deliveries in `zk-recipes` hold a session guard.
     fn session_guard(&self) -> SessionGuard;
+
+    /// Returns the runtime that runs the session.
+    fn runtime(&self) -> &Handle;
+
+    /// Returns the [limit](crate::ClientBuilder::max_ephemeral_bytes) on a session's ephemeral
+    /// nodes.
+    fn max_ephemeral_bytes(&self) -> usize;
 
     /// Returns a function that yields this view, but does not keep the session open.
     fn downgrade(&self) -> Box<dyn Fn() -> Option<Client> + Send + Sync>;
@@ -334,9 +353,23 @@ impl ClientExt for Client {
             .push(Job::delete_unique(path.into_owned()));
     }
 
-    fn delete_unique_after_late_writes(&self, path: ZPath<'_>) {
-        let path = self.view().server_path(path.as_str().into(), false);
-        self.run_after_late_writes(Job::delete_unique(path.into_owned()));
+    fn loss_count(&self) -> u64 {
+        Self::loss_count(self)
+    }
+
+    fn clean_up_after_write(
+        &self,
+        loss_count: u64,
+        cleanup: impl Fn(Client) -> BoxFuture<'static, Result<(), Error>> + Send + Sync + 'static,
+    ) {
+        let cleanup = Cleanup {
+            view: Box::new(self.view().clone().with_retries(RetryMode::Off)),
+            run: Arc::new(cleanup),
+        };
+        self.delete_queue().push(Job::CleanUpAfterWrite {
+            loss_count,
+            cleanup,
+        });
     }
 
     async fn flush_background_deletes(&self, parent: ZPath<'_>) {
@@ -365,6 +398,14 @@ impl ClientExt for Client {
 
     fn session_guard(&self) -> SessionGuard {
         self.shared().guards.session_guard()
+    }
+
+    fn runtime(&self) -> &Handle {
+        &self.shared().runtime
+    }
+
+    fn max_ephemeral_bytes(&self) -> usize {
+        self.shared().max_ephemeral_bytes
     }
 
     fn downgrade(&self) -> Box<dyn Fn() -> Option<Client> + Send + Sync> {

@@ -764,6 +764,7 @@ impl ClientBuilder {
             max_reply_bytes: config.max_reply_bytes,
             servers: Mutex::new(Arc::clone(&hosts)),
             connection_timeout: self.connection_timeout,
+            max_ephemeral_bytes: config.max_ephemeral_bytes,
             listeners: ErrorListeners::default(),
             wall_clock: self.wall_clock.unwrap_or_else(default_wall_clock),
             runtime: dedicated_thread

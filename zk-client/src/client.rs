@@ -145,6 +145,7 @@ pub(crate) struct Shared {
     pub(crate) error_context: ErrorContext,
     pub(crate) monitor: Arc<SessionMonitor>,
     pub(crate) connection_timeout: Duration,
+    pub(crate) max_ephemeral_bytes: usize,
     #[cfg(feature = "gzip")]
     pub(crate) max_reply_bytes: usize,
     /// The current server list. The session task keeps its own copy.

@@ -128,6 +128,7 @@ async fn atomic_value_creates_missing_or_deleted_node() {
 async fn fs_r18_increment_applies_once_despite_connection_loss() {
     let (fixture, client, proxy) = setup_proxied("values-lost-reply").await;
     let counter = atomic_long(&fixture, &client);
+    ok(counter.set(0)).await;
     for sum in 1..=12 {
         let fate = [RequestFate::Delivered, RequestFate::Withheld][sum % 2];
         proxy.disconnect_at_request(OpCode::MULTI, 1, fate);

@@ -16,7 +16,8 @@
 //! therefore start only after a delay that should be longer:
 //!
 //! * The second search for the node of a protected ephemeral create, which may block a lock.
-//! * The delete of a node whose existence makes a late transaction fail.
+//! * A recipe's cleanup, which deletes a late node of another kind, or a node whose existence makes
+//!   a late transaction fail.
 
 pub(crate) mod queue;
 pub(crate) mod worker;

@@ -4,6 +4,7 @@
 //! node that this client created or tried to create, plus one per guaranteed delete.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,14 +12,15 @@ use tokio::sync::{mpsc, watch};
 use uuid::Uuid;
 use zk_proto::{ErrorCode, SessionId};
 
+use crate::client::Client;
 use crate::error::{Error, ErrorKind};
-use crate::ops::ANY_VERSION;
 use crate::ops::delete::NodeIdentity;
+use crate::ops::{ANY_VERSION, BoxFuture};
 use crate::view::View;
 
 /// A delete operation for the background worker to run.
 ///
-/// All variants except `DeleteRecursive` store full server paths.
+/// Variants without a view store full server paths.
 #[derive(Clone, Debug)]
 pub(crate) enum Job {
     /// Deletes a single node.
@@ -61,9 +63,29 @@ pub(crate) enum Job {
         /// The UUID in the node's protection prefix. No other create uses it.
         id: Uuid,
     },
+    /// Runs a recipe's cleanup, or delays it if requests have been lost since `loss_count`.
+    CleanUpAfterWrite { loss_count: u64, cleanup: Cleanup },
+    /// Runs a recipe's cleanup after that delay.
+    CleanUpLate(Cleanup),
     /// Creates and deletes a uniquely named node in one transaction. The server never deletes a
     /// container that has not had a child.
     TouchContainer(String),
+}
+
+/// A function that deletes whatever an unanswered write has created.
+#[derive(Clone)]
+pub(crate) struct Cleanup {
+    /// The view that `run` gets. A `Client` would keep the session open.
+    pub(crate) view: Box<View>,
+    pub(crate) run: Arc<CleanupFn>,
+}
+
+type CleanupFn = dyn Fn(Client) -> BoxFuture<'static, Result<(), Error>> + Send + Sync;
+
+impl fmt::Debug for Cleanup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Cleanup").finish_non_exhaustive()
+    }
 }
 
 /// The client's state just before it sent the create of a protected ephemeral node.
@@ -84,6 +106,19 @@ impl Job {
             version: ANY_VERSION,
             pinned_session: None,
             identity: None,
+        }
+    }
+
+    /// Returns whether the job deletes a node that this client created, and that may block others.
+    pub(super) fn deletes_own_node(&self) -> bool {
+        match self {
+            Self::Delete {
+                pinned_session: Some(_),
+                ..
+            }
+            | Self::CleanUpAfterWrite { .. }
+            | Self::CleanUpLate(_) => true,
+            _ => self.parent_of_own_node().is_some(),
         }
     }
 

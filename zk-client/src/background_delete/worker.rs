@@ -7,7 +7,7 @@ use tokio::task::JoinSet;
 use uuid::Uuid;
 use zk_proto::{ZPath, ZPathBuf};
 
-use super::queue::{Job, PendingJob, closes_connection, is_retryable};
+use super::queue::{Cleanup, Job, PendingJob, closes_connection, is_retryable};
 use crate::__private::ClientExt as _;
 use crate::client::{Client, WeakClient};
 use crate::error::{Error, ErrorKind};
@@ -124,14 +124,7 @@ async fn run_job(mut pending: PendingJob, client: WeakClient) {
             Some(Err(error)) if !is_retryable(&error) || closes_connection(&error) => {
                 // An ephemeral node ends with its session, but the server may keep refusing.
                 let session = strong.session_id();
-                let is_pinned = matches!(
-                    job,
-                    Job::Delete {
-                        pinned_session: Some(_),
-                        ..
-                    }
-                );
-                let may_block_others = (is_pinned || job.parent_of_own_node().is_some())
+                let may_block_others = job.deletes_own_node()
                     && !error.is_bad_version()
                     && !error.is_not_empty()
                     && *refused_in.get_or_insert(session) == session;
@@ -227,6 +220,19 @@ async fn attempt(client: &Client, job: &Job) -> Result<(), Error> {
             }
             Ok(())
         }
+        Job::CleanUpAfterWrite {
+            loss_count,
+            cleanup,
+        } => {
+            if client.loss_count() == *loss_count {
+                run_cleanup(client, cleanup).await?;
+            }
+            if client.loss_count() != *loss_count {
+                client.run_after_late_writes(Job::CleanUpLate(cleanup.clone()));
+            }
+            Ok(())
+        }
+        Job::CleanUpLate(cleanup) => run_cleanup(client, cleanup).await,
         Job::TouchContainer(child) => {
             let mut multi = client.multi();
             multi.create(child, "");
@@ -238,6 +244,11 @@ async fn attempt(client: &Client, job: &Job) -> Result<(), Error> {
             }
         }
     }
+}
+
+async fn run_cleanup(client: &Client, cleanup: &Cleanup) -> Result<(), Error> {
+    let result = (cleanup.run)(client.with_view(View::clone(&cleanup.view))).await;
+    ignore_pinned_expiry(result, cleanup.view.pinned_session.is_some())
 }
 
 /// Deletes the session's ephemeral children of `parent` that have the protection UUID `id`, and

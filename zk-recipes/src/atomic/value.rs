@@ -6,21 +6,21 @@
 //! whether the update was applied.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::Mutex;
-use zk_client::{Client, CreateMode, IntoData, IntoPath, Multi, NodeData, Outcome};
-use zk_proto::{ZPath, ZPathBuf, Zxid};
+use zk_client::{Client, CreateMode, IntoData, IntoPath, Multi, NodeData, Outcome, Stat};
+use zk_proto::{ZPath, ZPathBuf};
 
 use crate::error::{Error, ErrorKind, ValueError};
 use crate::locks::InterProcessMutex;
 use crate::operation::{Operation, WriteFlag};
 use crate::session::backoff::ConflictBackoff;
 use crate::session::{ConnectionMonitor, with_unlimited_retry};
-use crate::znode::commit_marker::{
-    CommitMarkers, MarkerReservation, TransactionKind, commit_unmarked, is_commit_marker,
-};
+use crate::znode::commit_marker::{CommitMarkers, is_commit_marker};
+use crate::znode::commit_proof::commit_unmarked;
 use crate::znode::keeper::{add_keeper, add_keeper_if, may_be_container, may_be_used_container};
 use crate::znode::{ANY_VERSION, check_size, child_path, create_if_absent, validate_path};
 
@@ -61,12 +61,10 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// # Lost replies
 ///
 /// If the reply to an update is lost, the client checks whether the update was applied and retries
-/// only if it was not. The update is therefore applied exactly once. The [outcome](Error::outcome)
-/// can remain unknown only if the session ends, the client is closed or the [operation](Operation)
-/// gives up before that check completes.
-///
-/// There is one exception, on Apache ZooKeeper. If a stalled follower makes the lost update commit
-/// late, and the session ends during the retry, the update can be applied twice.
+/// only if it was not. The update is therefore never applied twice. The [outcome](Error::outcome)
+/// can remain unknown if the session ends, the client is closed, the [operation](Operation) gives
+/// up, or the value is deleted before that check completes. It is also unknown if the update was to
+/// create the node and the check finds no trace of it, because another client may have deleted it.
 ///
 /// The check relies on a *commit marker*, which is an ephemeral child node named `commit-<uuid>`.
 /// The marker exists until this value and its clones are dropped, or until it is no longer among
@@ -96,19 +94,11 @@ struct Inner {
     path: ZPathBuf,
     /// `None` if the value must not have children.
     commit_markers: Option<CommitMarkers>,
+    /// Whether an update has tried to write. Until then, the node gets no marker.
+    has_written: AtomicBool,
     /// Serializes writes from clones of this value. Concurrent writes would conflict with each
     /// other and have to be retried.
     update_mutex: Mutex<()>,
-}
-
-/// The state that the node must be in for a write to succeed.
-#[derive(Clone, Copy, Debug)]
-enum Precondition {
-    Absent,
-    /// The node must have the given version and czxid.
-    Version(i32, Zxid),
-    /// The node must exist, but can have any version.
-    Exists,
 }
 
 impl DistributedAtomicValue {
@@ -134,13 +124,15 @@ impl DistributedAtomicValue {
     fn at(client: &Client, path: ZPathBuf, uses_markers: bool) -> Self {
         let user_client = client.clone();
         let client = with_unlimited_retry(client);
-        let commit_markers = uses_markers.then(|| CommitMarkers::new(client.clone(), path.clone()));
+        let commit_markers =
+            uses_markers.then(|| CommitMarkers::under_node(client.clone(), path.clone()));
         Self {
             inner: Arc::new(Inner {
                 client,
                 user_client,
                 path,
                 commit_markers,
+                has_written: AtomicBool::new(false),
                 update_mutex: Mutex::default(),
             }),
             lock: None,
@@ -256,7 +248,11 @@ impl DistributedAtomicValue {
         let mut apply = |node: Option<&NodeData>| change(node.map(|node| &node.data[..]));
         let last_write = |node: Option<&NodeData>| node.map(|node| node.stat.mzxid);
         loop {
-            let mut current = self.read().await?;
+            let mut current = if self.inner.has_written.load(Ordering::Relaxed) {
+                self.while_preparing_marker(self.read()).await?
+            } else {
+                self.read().await?
+            };
             let mut changed = apply(current.as_ref());
             // A write checks the version that was read, but nothing checks a decision not to write.
             if !matches!(changed, Ok(Some(_))) {
@@ -269,21 +265,17 @@ impl DistributedAtomicValue {
             let Some(new) = changed? else {
                 return Ok(None);
             };
+            let new = check_size(self.path(), new)?;
             if current.as_ref().is_some_and(self.needs_keeper())
                 && !add_keeper(&self.inner.client, self.path()).await?
             {
                 continue;
             }
-            let precondition = current.map_or(Precondition::Absent, |node| {
-                Precondition::Version(node.stat.version, node.stat.czxid)
-            });
-            if let Precondition::Version(ANY_VERSION, _) = precondition {
-                return Err(Error::new(
-                    self.path().as_str(),
-                    ErrorKind::Value(ValueError::VersionWrapped),
-                ));
-            }
-            if self.write(&flag, precondition, &new).await? {
+            let is_written = match &current {
+                Some(node) => self.replace(&flag, &node.stat, &new).await?,
+                None => self.create(&flag, &new).await?,
+            };
+            if is_written {
                 return Ok(Some(new));
             }
             conflicts += 1;
@@ -342,105 +334,110 @@ impl DistributedAtomicValue {
         }
     }
 
-    /// Writes `new` if `precondition` holds, and returns whether it was written.
-    async fn write(
-        &self,
-        flag: &WriteFlag,
-        precondition: Precondition,
-        new: &Bytes,
-    ) -> Result<bool, Error> {
-        let reservation = &mut MarkerReservation::default();
-        self.write_reserved(flag, precondition, new, reservation)
-            .await
+    /// Runs `read`, and meanwhile creates a marker if the next write would have to.
+    ///
+    /// A canceled update loses its marker. If the next one took longer for that, then every update
+    /// could time out after one had.
+    async fn while_preparing_marker<T>(&self, read: impl Future<Output = T>) -> T {
+        match &self.inner.commit_markers {
+            Some(markers) => tokio::join!(biased; markers.prepare(), read).1,
+            None => read.await,
+        }
     }
 
-    /// Like [`write`](Self::write), for a caller that retries the same value after a conflict.
-    async fn write_reserved(
+    /// Commits a write to the node that was `read`, or one that creates the node. Returns `false`
+    /// if the node that was read is known to have been deleted.
+    async fn commit(
         &self,
-        flag: &WriteFlag,
-        precondition: Precondition,
-        new: &Bytes,
-        reservation: &mut MarkerReservation,
-    ) -> Result<bool, Error> {
+        read: Option<&Stat>,
+        build: impl Fn(&mut Multi<'_>) + Sync,
+    ) -> Result<bool, zk_client::Error> {
+        self.inner.has_written.store(true, Ordering::Relaxed);
+        let Some(markers) = &self.inner.commit_markers else {
+            return commit_unmarked(&self.inner.client, build)
+                .await
+                .map(|()| true);
+        };
+        let czxid = read.map(|stat| stat.czxid);
+        markers.commit_fenced(czxid, build).await
+    }
+
+    /// Creates the node with `new`. Returns `false` if it exists.
+    async fn create(&self, flag: &WriteFlag, new: &Bytes) -> Result<bool, Error> {
         let path = self.path();
-        let new = check_size(path, new.clone())?;
-        let czxid = match precondition {
-            Precondition::Version(_, czxid) => Some(czxid),
-            Precondition::Absent | Precondition::Exists => None,
-        };
-        let kind = match precondition {
-            Precondition::Version(..) => TransactionKind::CompareAndSet,
-            Precondition::Absent | Precondition::Exists => TransactionKind::Other,
-        };
-        let mut unknown_outcome = None;
-        let build = |multi: &mut Multi<'_>| {
-            flag.set();
-            match precondition {
-                Precondition::Absent => {
-                    multi.create(path, &new);
+        loop {
+            let create = self.commit(None, |multi| {
+                flag.set();
+                multi.create(path, new);
+            });
+            match create.await {
+                Err(error) if error.is_node_exists() => {
+                    flag.clear();
+                    return Ok(false);
                 }
-                Precondition::Version(version, _) => {
-                    multi.set_data(path, &new).version(version);
-                }
-                Precondition::Exists => {
-                    multi.set_data(path, &new);
-                }
+                Err(error) if error.is_no_node() => flag.clear(),
+                created => return created.map_err(|error| Error::from_write(path, error)),
             }
-        };
-        let written = loop {
-            let written = match &self.inner.commit_markers {
-                Some(markers) => markers.commit_fenced(czxid, kind, reservation, build).await,
-                None => commit_unmarked(&self.inner.client, build)
-                    .await
-                    .map(|()| true),
-            };
-            let error = match (written, &unknown_outcome) {
-                (Ok(false), Some(unknown_outcome)) => {
-                    return Err(Error::from_write(path, Clone::clone(unknown_outcome)));
-                }
-                (Ok(written), _) => break written,
-                (Err(error), _) => error,
-            };
-            let is_conflict = match precondition {
-                Precondition::Absent => error.is_node_exists(),
-                Precondition::Version(..) => error.is_bad_version() || error.is_no_node(),
-                Precondition::Exists => error.is_no_node(),
-            };
-            match precondition {
-                // The outcome is unknown. It is safe to retry. If the first
-                // attempt was applied, the node has changed, so the retry will fail its
-                // precondition check.
-                Precondition::Absent | Precondition::Version(..)
-                    if error.outcome() == Outcome::Unknown =>
-                {
-                    unknown_outcome.get_or_insert(error);
-                }
-                Precondition::Absent if error.is_no_node() => {
-                    if let Err(error) = self.create_parent().await {
-                        return Err(Error::from_write(path, unknown_outcome.unwrap_or(error)));
-                    }
-                }
-                _ if is_conflict && unknown_outcome.is_none() => break false,
-                _ if is_conflict && self.was_overtaken(precondition, &new).await => break false,
-                _ => return Err(Error::from_write(path, unknown_outcome.unwrap_or(error))),
+            let created = self.create_parent().await;
+            created.map_err(|error| Error::from_client(path, error))?;
+        }
+    }
+
+    /// Writes `new` unless the node has changed since it was `read`. Returns whether it did.
+    async fn replace(&self, flag: &WriteFlag, read: &Stat, new: &Bytes) -> Result<bool, Error> {
+        let path = self.path();
+        if read.version == ANY_VERSION {
+            let kind = ErrorKind::Value(ValueError::VersionWrapped);
+            return Err(Error::new(path.as_str(), kind));
+        }
+        let is_written = match self.write_version(flag, read, new).await {
+            Err(error) if error.outcome() == Outcome::Unknown => {
+                self.resolve(flag, read, new).await.ok_or(error)
             }
+            result => result,
         };
-        if !written {
+        let is_written = is_written.map_err(|error| Error::from_write(path, error))?;
+        if !is_written {
             flag.clear();
         }
-        Ok(written)
+        Ok(is_written)
     }
 
-    /// Returns whether the only write since `precondition` held is known to be another client's.
+    async fn write_version(
+        &self,
+        flag: &WriteFlag,
+        read: &Stat,
+        new: &Bytes,
+    ) -> Result<bool, zk_client::Error> {
+        let write = self.commit(Some(read), |multi| {
+            flag.set();
+            multi.set_data(self.path(), new).version(read.version);
+        });
+        match write.await {
+            Err(error) if error.is_bad_version() || error.is_no_node() => Ok(false),
+            result => result,
+        }
+    }
+
+    /// Finds out from the node itself whether `new` is written, if no marker shows that.
     ///
-    /// Equal data proves nothing, because two clients can both increment 5 to 6.
-    async fn was_overtaken(&self, precondition: Precondition, new: &Bytes) -> bool {
-        let (Precondition::Version(version, czxid), Ok(Some(node))) =
-            (precondition, self.read().await)
-        else {
-            return false;
-        };
-        (node.stat.version, node.stat.czxid) == (version.wrapping_add(1), czxid) && node.data != new
+    /// While the node is as it was `read`, the write can be sent again, because only one write can
+    /// replace that version.
+    async fn resolve(&self, flag: &WriteFlag, read: &Stat, new: &Bytes) -> Option<bool> {
+        loop {
+            let node = self.read().await.ok().flatten();
+            let node = node.filter(|node| node.stat.czxid == read.czxid)?;
+            if node.stat.version != read.version {
+                // Equal data proves nothing, because two clients can both increment 5 to 6.
+                let is_next = node.stat.version == read.version.wrapping_add(1);
+                return (is_next && node.data != new).then_some(false);
+            }
+            match self.write_version(flag, read, new).await {
+                Ok(true) => return Some(true),
+                Err(error) if error.outcome() != Outcome::Unknown => return None,
+                _ => {}
+            }
+        }
     }
 
     async fn create_parent(&self) -> Result<(), zk_client::Error> {
@@ -486,9 +483,25 @@ impl DistributedAtomicValue {
     /// If the future is dropped, the node may or may not have been created.
     pub fn initialize(&self, value: impl IntoData) -> Operation<'_, bool> {
         let value = value.into_data();
-        self.exclusive(
-            move |flag| async move { self.write(&flag, Precondition::Absent, &value).await },
-        )
+        self.exclusive(move |flag| async move {
+            let value = check_size(self.path(), value)?;
+            // A lost create can have an unknown outcome, so send none that is sure to fail.
+            if self.is_known_to_exist().await {
+                return Ok(false);
+            }
+            self.create(&flag, &value).await
+        })
+    }
+
+    async fn is_known_to_exist(&self) -> bool {
+        let client = &self.inner.client;
+        if !matches!(client.exists(self.path()).send().await, Ok(Some(_))) {
+            return false;
+        }
+        // Unlike that read, a check is never stale.
+        let mut multi = client.multi();
+        multi.check(self.path());
+        multi.commit().await.is_ok()
     }
 
     /// Sets the value unconditionally, creating the node if it does not exist.
@@ -506,16 +519,39 @@ impl DistributedAtomicValue {
         let value = value.into_data();
         self.exclusive(move |flag| async move {
             let value = check_size(self.path(), value)?;
-            let mut reservation = MarkerReservation::default();
             loop {
-                for &precondition in self.prepare_set().await? {
-                    let write = self.write_reserved(&flag, precondition, &value, &mut reservation);
-                    if write.await? {
-                        return Ok(());
-                    }
+                // A node that has appeared since the last read may be a container, so read again.
+                let read = add_keeper_if(&self.inner.client, self.path(), self.needs_keeper());
+                let is_written = if self.while_preparing_marker(read).await? {
+                    self.overwrite(&flag, &value).await?
+                } else {
+                    self.create(&flag, &value).await?
+                };
+                if is_written {
+                    return Ok(());
                 }
             }
         })
+    }
+
+    /// Writes `new`, whatever the node's version. Returns `false` if the node does not exist.
+    async fn overwrite(&self, flag: &WriteFlag, new: &Bytes) -> Result<bool, Error> {
+        let build = |multi: &mut Multi<'_>| {
+            flag.set();
+            multi.set_data(self.path(), new);
+        };
+        let written = match &self.inner.commit_markers {
+            Some(markers) => markers.commit(build).await,
+            None => commit_unmarked(&self.inner.client, build).await,
+        };
+        match written {
+            Ok(()) => Ok(true),
+            Err(error) if error.is_no_node() => {
+                flag.clear();
+                Ok(false)
+            }
+            Err(error) => Err(Error::from_write(self.path(), error)),
+        }
     }
 
     /// Returns the test for a node that the server might delete after a write.
@@ -523,16 +559,6 @@ impl DistributedAtomicValue {
         match self.inner.commit_markers {
             Some(_) => may_be_container,
             None => may_be_used_container,
-        }
-    }
-
-    /// Makes it safe to overwrite the node, and returns the preconditions to try in order.
-    async fn prepare_set(&self) -> Result<&'static [Precondition], Error> {
-        if add_keeper_if(&self.inner.client, self.path(), self.needs_keeper()).await? {
-            Ok(&[Precondition::Exists, Precondition::Absent])
-        } else {
-            // If the node exists by now, it may be a container, so it must be read again.
-            Ok(&[Precondition::Absent])
         }
     }
 

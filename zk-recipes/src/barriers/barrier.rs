@@ -6,15 +6,16 @@ use futures_util::FutureExt as _;
 use tokio::sync::{Notify, watch};
 use tokio::task::coop;
 use zk_client::__private::{BoxFuture, ClientExt as _};
-use zk_client::{Client, IntoPath, ZPath, ZPathBuf};
+use zk_client::{Client, IntoPath, Outcome, ZPath, ZPathBuf};
 
 use super::wait_deleted;
 use crate::error::{Error, ErrorKind};
 use crate::operation::Operation;
 use crate::operation::resumable::Resumable;
 use crate::session::{AttemptError, ConnectionMonitor, WaitTimeout, with_unlimited_retry};
+use crate::znode::commit_marker::CommitMarkers;
 use crate::znode::keeper::may_be_used_container;
-use crate::znode::{create_if_absent, is_unreadable, validate_path};
+use crate::znode::{is_unreadable, validate_path};
 
 /// A barrier that blocks clients for as long as its node exists.
 ///
@@ -70,9 +71,9 @@ impl DistributedBarrier {
     /// Sets the barrier, so that calls to [`wait`](Self::wait) block. Succeeds if it is already
     /// set.
     ///
-    /// The request is retried after a lost reply. If another client has removed the barrier in the
-    /// meantime, the retry sets it again. With Curator's node layout, there is no way to tell that
-    /// the first attempt succeeded.
+    /// The call takes effect at most once, so a barrier that another client removes stays removed.
+    /// To resolve a lost reply, it writes an ephemeral *commit marker* in the container
+    /// `<path>-commits`. A client that may not create a node there does without.
     ///
     /// # Errors
     ///
@@ -80,32 +81,60 @@ impl DistributedBarrier {
     ///   had children, such as the parent of a lock. The server might delete that container, which
     ///   would open the barrier.
     /// * [`Closed`](ErrorKind::Closed) if the client is closed.
-    /// * [`Request`](ErrorKind::Request) if a request fails.
+    /// * [`Request`](ErrorKind::Request) if a request fails. The [outcome](Error::outcome) is
+    ///   unknown if a reply is lost, no marker shows what happened, as after a session expiry, and
+    ///   the barrier does not exist.
     ///
     /// # Cancellation
     ///
     /// If the future is dropped, the barrier may or may not have been set.
     #[doc(alias = "setBarrier")]
     pub fn set(&self) -> Operation<'_, ()> {
-        Operation::write(&self.client, self.path.as_str(), async {
-            let client = with_unlimited_retry(&self.client);
-            let failed = |error| Error::from_write(self.path(), error);
-            loop {
-                let create = client.create(self.path(), client.default_data());
-                if create_if_absent(create).await.map_err(failed)? {
+        Operation::write(&self.client, self.path.as_str(), self.set_once())
+    }
+
+    async fn set_once(&self) -> Result<(), Error> {
+        let client = with_unlimited_retry(&self.client);
+        // A marker under the barrier would make Curator's `removeBarrier` fail.
+        let container = validate_path(&format!("{}-commits", self.path))?;
+        let markers = CommitMarkers::in_container(client.clone(), container);
+        let not_set = |error| Error::from_client(self.path(), error).with_outcome(Outcome::NotDone);
+        loop {
+            let create = markers.commit(|multi| {
+                multi.create(self.path(), client.default_data());
+            });
+            let Err(error) = create.await else {
+                return Ok(());
+            };
+            if error.outcome() == Outcome::Unknown {
+                let connection = ConnectionMonitor::new(&client);
+                let is_current = connection.commit_noop(&client, self.path()).await.is_ok();
+                if is_current && matches!(self.is_set(&client).await, Ok(true)) {
                     return Ok(());
                 }
-                return match client.get_data(self.path()).send().await {
-                    Ok(node) if may_be_used_container(&node) => {
-                        let kind = ErrorKind::NodeKindConflict { ephemeral: false };
-                        Err(Error::new(self.path.as_str(), kind))
-                    }
-                    Err(error) if error.is_no_node() => continue,
-                    Err(error) if !is_unreadable(&error) => Err(failed(error)),
-                    _ => Ok(()),
-                };
+                return Err(Error::from_write(self.path(), error));
+            } else if error.is_no_node() {
+                // The container and the barrier have the same parent.
+                markers.create_container(&client).await.map_err(not_set)?;
+            } else if !error.is_node_exists() {
+                return Err(not_set(error));
+            } else if self.is_set(&client).await? {
+                return Ok(());
             }
-        })
+        }
+    }
+
+    /// Returns whether the barrier's node exists. Fails if the server might delete it.
+    async fn is_set(&self, client: &Client) -> Result<bool, Error> {
+        match client.get_data(self.path()).send().await {
+            Ok(node) if may_be_used_container(&node) => {
+                let kind = ErrorKind::NodeKindConflict { ephemeral: false };
+                Err(Error::new(self.path.as_str(), kind))
+            }
+            Err(error) if error.is_no_node() => Ok(false),
+            Err(error) if !is_unreadable(&error) => Err(Error::from_client(self.path(), error)),
+            _ => Ok(true),
+        }
     }
 
     /// Removes the barrier and releases all waiters. Does nothing if the barrier is not set.

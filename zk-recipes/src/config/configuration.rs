@@ -16,7 +16,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, coop};
-use zk_client::{Client, CreateMode, ErrorCode, IntoPath, Outcome};
+use zk_client::{Client, CreateMode, ErrorCode, IntoPath};
 use zk_proto::{ZPath, ZPathBuf};
 
 use super::deserializer::from_tree;
@@ -32,7 +32,7 @@ use crate::job::describe;
 use crate::operation::{Operation, WriteFlag};
 use crate::session::with_unlimited_retry;
 use crate::stream::Changes;
-use crate::znode::commit_marker::{CommitMarkers, MarkerReservation, TransactionKind};
+use crate::znode::commit_marker::CommitMarkers;
 use crate::znode::{MAX_DATA_BYTES, check_limit, create_if_absent, validate_path};
 
 /// The maximum depth of the cached subtree, which matches the JSON nesting limit.
@@ -225,7 +225,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> ConfigurationBuild
         Ok(Configuration {
             inner: Arc::new(Inner {
                 task: tokio::spawn(task).abort_handle(),
-                commit_markers: CommitMarkers::new(client.clone(), path),
+                commit_markers: CommitMarkers::under_node(client.clone(), path),
                 tree_cache,
                 client,
                 user_client,
@@ -579,44 +579,23 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
         let client = &self.inner.client;
         check_limit(path.as_str(), ops.iter().map(Op::len).sum(), MAX_DATA_BYTES)?;
         let czxid = tree.root().map(|root| root.record.stat().czxid);
-        let mut unknown_outcome = None;
-        let error = loop {
-            let add = |multi: &mut zk_client::Multi<'_>| {
-                ops.iter().for_each(|op| op.add_to(multi));
-            };
-            let result = if ops.iter().any(Op::is_write) {
-                flag.set();
-                let markers = &self.inner.commit_markers;
-                let reservation = &mut MarkerReservation::default();
-                // Two updates can both commit, for example if one of them only adds a key.
-                let kind = TransactionKind::Other;
-                markers.commit_fenced(czxid, kind, reservation, add).await
-            } else {
-                let mut multi = client.multi();
-                add(&mut multi);
-                multi.commit().await.map(|_| true).map_err(Into::into)
-            };
-            match result {
-                Ok(true) => return Ok(true),
-                // The root node was deleted after it was read.
-                Ok(false) => {
-                    return unknown_outcome.map_or(Ok(false), |unknown_outcome| {
-                        Err(Error::from_write(path, unknown_outcome))
-                    });
-                }
-                // The session ended, so the outcome is unknown. It is safe to retry. If the first
-                // attempt was applied, the nodes have changed, so the retry will fail its
-                // precondition checks.
-                Err(error) if error.outcome() == Outcome::Unknown => {
-                    unknown_outcome.get_or_insert(error);
-                }
-                Err(error) => break error,
-            }
+        let add = |multi: &mut zk_client::Multi<'_>| {
+            ops.iter().for_each(|op| op.add_to(multi));
         };
-        if unknown_outcome.is_none() && is_conflict(&error) && conflicts.should_retry(ops) {
-            return Ok(false);
+        let result = if ops.iter().any(Op::is_write) {
+            flag.set();
+            self.inner.commit_markers.commit_fenced(czxid, add).await
+        } else {
+            let mut multi = client.multi();
+            add(&mut multi);
+            multi.commit().await.map(|_| true).map_err(Into::into)
+        };
+        // An unknown outcome is final. Another client may have undone the update, for example by
+        // deleting a new key, so a retry could pass its checks again.
+        match result {
+            Err(error) if is_conflict(&error) && conflicts.should_retry(ops) => Ok(false),
+            result => result.map_err(|error| Error::from_write(path, error)),
         }
-        Err(Error::from_write(path, unknown_outcome.unwrap_or(error)))
     }
 
     async fn create_parent(&self) -> Result<(), Error> {

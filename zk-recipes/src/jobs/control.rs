@@ -11,7 +11,7 @@ use crate::operation::{Operation, WriteFlag};
 use crate::session::backoff::ConflictBackoff;
 use crate::session::with_unlimited_retry;
 use crate::znode::check_unused;
-use crate::znode::commit_marker::{CommitMarkers, MarkerReservation};
+use crate::znode::commit_marker::CommitMarkers;
 
 /// Pauses, resumes and triggers a job, or skips its backlog, from any process.
 ///
@@ -167,7 +167,7 @@ impl JobControl {
         let client = with_unlimited_retry(&self.client);
         let path = &self.paths.control;
         // Resending a trigger after a lost reply could cause a second run.
-        let markers = CommitMarkers::new(client.clone(), self.paths.root.clone());
+        let markers = CommitMarkers::under_node(client.clone(), self.paths.root.clone());
         let mut backoff = ConflictBackoff::new();
         loop {
             client.sync(path).await?;
@@ -198,8 +198,7 @@ impl JobControl {
                 let request = Request { kind, zxid, time };
                 let due = accept(&mut control, status, request).map_err(refusal)?;
                 flag.set();
-                let reservation = &mut MarkerReservation::default();
-                let commit = markers.commit(reservation, |multi| {
+                let commit = markers.commit(|multi| {
                     multi.set_data(path, encode(&control)).version(stat.version);
                 });
                 commit.await?;

@@ -9,7 +9,7 @@ use crate::error::{Error, ErrorKind, PartitionError};
 use crate::operation::{Operation, WriteFlag};
 use crate::session::backoff::ConflictBackoff;
 use crate::session::with_unlimited_retry;
-use crate::znode::commit_marker::{CommitMarkers, MarkerReservation};
+use crate::znode::commit_marker::CommitMarkers;
 use crate::znode::{check_unused, read_readable_children};
 
 /// The partitions of a group that [stores](super::Partitioner::builder_with_stored_set) them in
@@ -153,7 +153,7 @@ impl PartitionSet {
         let client = with_unlimited_retry(&self.client);
         let Paths { root, set, .. } = &self.paths;
         // Repeating a change after a lost reply could undo a later one.
-        let markers = CommitMarkers::new(client.clone(), root.clone());
+        let markers = CommitMarkers::under_node(client.clone(), root.clone());
         let mut backoff = ConflictBackoff::new();
         let apply = |old: &Names| match change {
             Change::Add | Change::CreateOrAdd => old | &names,
@@ -190,8 +190,7 @@ impl PartitionSet {
             flag.set();
             let result = match version {
                 Some(version) => {
-                    let reservation = &mut MarkerReservation::default();
-                    let commit = markers.commit(reservation, |multi| {
+                    let commit = markers.commit(|multi| {
                         multi.set_data(set, data.clone()).version(version);
                     });
                     commit.await

@@ -251,7 +251,7 @@ impl QueueBuilder<()> {
             acks: Arc::new(Semaphore::new(MAX_BACKGROUND_ACKS as usize)),
             deferred_acks: DeferredAcks::default(),
             failures: Failures::default(),
-            commit_markers: CommitMarkers::new(client.clone(), marker_path),
+            commit_markers: CommitMarkers::in_container(client.clone(), marker_path),
             client,
             lock_path,
             dead_letter_path,

@@ -36,7 +36,7 @@ use crate::operation::WriteFlag;
 use crate::session::{AttemptError, ConnectionMonitor, backoff};
 use crate::telemetry;
 use crate::znode::child_path;
-use crate::znode::commit_marker::{CommitProof, commit};
+use crate::znode::commit_proof::{CommitProof, Sent, commit, commit_once};
 use crate::znode::owned_node::OwnedNode;
 
 /// How long a claim goes unwatched unless the application asks about it. This saves a request for
@@ -111,10 +111,17 @@ impl Claimer {
         let mut connection = self.connection.clone();
         let client = store.client.with_session(session);
         let nodes = |item: &ItemNode| ClaimNodes::new(store.lock_path.as_path(), &item.key.name);
-        let nodes: Vec<_> = items.iter().map(nodes).collect();
+        let mut nodes: Vec<_> = items.iter().map(nodes).collect();
         connection.mark_seen();
         let Committed { zxid, counted } = self
-            .commit_claims(&client, &connection, session, &items, &nodes, may_recover)
+            .commit_claims(
+                &client,
+                &connection,
+                session,
+                &items,
+                &mut nodes,
+                may_recover,
+            )
             .await?;
         if let Some(data) = counted {
             let item = &mut items[0];
@@ -170,7 +177,7 @@ impl Claimer {
         connection: &ConnectionMonitor,
         session: SessionId,
         items: &[ItemNode],
-        nodes: &[ClaimNodes],
+        nodes: &mut [ClaimNodes],
         may_recover: bool,
     ) -> Result<Committed, ClaimError> {
         let store = &self.store;
@@ -180,7 +187,7 @@ impl Claimer {
         let mut counted: Option<Bytes> = None;
         loop {
             let write = |multi: &mut Multi<'_>| {
-                for (item, nodes) in items.iter().zip(nodes) {
+                for (item, nodes) in items.iter().zip(&*nodes) {
                     let path = store.item_path(&item.key);
                     let version = item.stat.version;
                     nodes.add_create_ops(multi, &client.default_data(), stale.as_ref());
@@ -199,8 +206,20 @@ impl Claimer {
                 version: 0,
                 is_created: false,
             };
-            let failed = match commit(client, write, proof).await {
-                Ok(zxid) => return Ok(Committed { zxid, counted }),
+            let loss_count = client.loss_count();
+            let sent = commit_once(client, write, proof).await;
+            let is_unanswered = match &sent {
+                Ok(sent) => matches!(sent, Sent::Lost(_)),
+                Err(failed) => failed.error().outcome() != Outcome::NotDone,
+            };
+            if is_unanswered {
+                for nodes in &mut *nodes {
+                    nodes.replace_token(client, loss_count);
+                }
+            }
+            let failed = match sent {
+                Ok(Sent::Committed(zxid)) => return Ok(Committed { zxid, counted }),
+                Ok(Sent::Lost(_)) => continue,
                 // If the claims were created, the server deletes them along with the session.
                 Err(_) if connection.state().session() != Some(session) => {
                     return Err(connection.state().into());

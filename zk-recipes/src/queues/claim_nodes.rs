@@ -24,6 +24,7 @@ use zk_client::{Client, CreateMode, Multi, Outcome};
 use zk_proto::{ZPath, ZPathBuf, Zxid};
 
 use crate::session::ConnectionMonitor;
+use crate::znode::late_node::delete_late_nodes;
 use crate::znode::{ANY_VERSION, child_path};
 
 const CLAIM_VERSION: i32 = 1;
@@ -53,16 +54,25 @@ struct Existing {
 impl ClaimNodes {
     /// Builds the node paths for a new claim on `item`.
     pub(super) fn new(lock_path: ZPath<'_>, item: &str) -> Self {
-        let join = |parent: ZPath<'_>, name: &str| {
-            ZPathBuf::new(child_path(parent, name))
-                .expect("item names and UUIDs are valid path segments")
-        };
         let owner = join(lock_path, &format!("{OWNER_PREFIX}{item}"));
         Self {
             claim: join(lock_path, item),
-            token: join(owner.as_path(), &random_id().to_string()),
+            token: new_token(&owner),
             owner,
         }
+    }
+
+    /// Gives up the claim of an unanswered transaction, which was sent after `loss_count` losses.
+    ///
+    /// It may still commit. Nothing uses its token any more, so its nodes can be deleted later.
+    pub(super) fn replace_token(&mut self, client: &Client, loss_count: u64) {
+        let token = std::mem::replace(&mut self.token, new_token(&self.owner));
+        let nodes = vec![
+            (token, ANY_VERSION),
+            (self.owner.clone(), ANY_VERSION),
+            (self.claim.clone(), CLAIM_VERSION),
+        ];
+        delete_late_nodes(client, loss_count, nodes);
     }
 
     /// Adds operations to `multi` that create the claim's nodes, replacing the `stale` ones.
@@ -178,6 +188,15 @@ impl ClaimNodes {
             existing = current;
         }
     }
+}
+
+fn join(parent: ZPath<'_>, name: &str) -> ZPathBuf {
+    let path = parent.join(name);
+    path.expect("item names and UUIDs are valid path segments")
+}
+
+fn new_token(owner: &ZPathBuf) -> ZPathBuf {
+    join(owner.as_path(), &random_id().to_string())
 }
 
 impl Existing {

@@ -3,7 +3,7 @@
 //! Invariants:
 //!
 //! * A batch of items is added atomically.
-//! * A lost reply does not cause an item to be added twice, if the retry can use the same marker.
+//! * A lost reply does not cause an item to be added twice.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use tokio::sync::Semaphore;
-use zk_client::{Client, CreateMode, ErrorCode, Multi, Outcome};
+use zk_client::{Client, CreateMode, ErrorCode, Outcome};
 use zk_proto::{ZPath, ZPathBuf, Zxid};
 
 use super::capacity::Capacity;
@@ -23,8 +23,8 @@ use super::redelivery::{History, RedeliveryPolicy};
 use crate::error::{Error, ErrorKind, QueueError};
 use crate::operation::WriteFlag;
 use crate::session::ConnectionMonitor;
-use crate::znode::commit_marker::{CommitMarkers, MarkerReservation, commit_unmarked};
-use crate::znode::{MAX_DATA_BYTES, check_limit, child_path, create_if_absent, is_unreadable};
+use crate::znode::commit_marker::CommitMarkers;
+use crate::znode::{MAX_DATA_BYTES, check_limit, child_path, create_missing, is_unreadable};
 
 /// The estimated size that each item adds to a multi request, excluding the item's data and path.
 const OP_OVERHEAD_BYTES: usize = 100;
@@ -158,58 +158,6 @@ impl ItemStore {
         })
     }
 
-    /// Commits a transaction with a marker, so that it can be retried after a lost reply.
-    ///
-    /// Curator's producers need permissions only on the queue's path. If this client may not create
-    /// a commit marker, the transaction is sent without one, and a lost reply leaves its outcome
-    /// unknown. Each transaction tries a marker first, because ACLs and credentials can change.
-    pub(super) async fn commit(
-        &self,
-        build: impl Fn(&mut Multi<'_>),
-    ) -> Result<(), zk_client::Error> {
-        self.commit_reserved(&mut MarkerReservation::default(), build)
-            .await
-    }
-
-    /// Like [`commit`](Self::commit), for a caller that retries the transaction after an error.
-    pub(super) async fn commit_reserved(
-        &self,
-        reservation: &mut MarkerReservation,
-        build: impl Fn(&mut Multi<'_>),
-    ) -> Result<(), zk_client::Error> {
-        let parent = self.commit_markers.parent();
-        let is_marker = |path: &str| {
-            path.rsplit_once('/')
-                .is_some_and(|(head, _)| parent.as_str() == head)
-        };
-        loop {
-            let mut error = match self.commit_markers.commit(reservation, &build).await {
-                Err(error) if error.path().is_some_and(is_marker) => error,
-                // The session has no room for a marker. Do not fail for that, because the
-                // transaction may be putting back the only copy of an item.
-                Err(error)
-                    if matches!(error.kind(), zk_client::ErrorKind::TooManyEphemerals { .. }) =>
-                {
-                    return commit_unmarked(&self.client, build).await;
-                }
-                result => return result,
-            };
-            // The marker caused the failure. Create its parent if that is missing.
-            if error.is_no_node() {
-                let mode = CreateMode::Container;
-                match create_missing(&self.client, parent, Bytes::new(), mode).await {
-                    Ok(()) => continue,
-                    Err(refused) => error = refused,
-                }
-            }
-            return if error.is_no_auth() {
-                commit_unmarked(&self.client, build).await
-            } else {
-                Err(error)
-            };
-        }
-    }
-
     /// Estimates the size, in bytes, of a request that adds `items` to the queue.
     pub(super) fn request_size(&self, items: &[NewItem]) -> usize {
         let size = |item: &NewItem| {
@@ -280,9 +228,8 @@ impl ItemStore {
         if nodes.is_empty() {
             return Ok(());
         }
-        let mut reservation = MarkerReservation::default();
         loop {
-            let put = self.commit_reserved(&mut reservation, |multi| {
+            let put = self.commit_markers.commit(|multi| {
                 written.set();
                 for (name, data) in nodes {
                     let path = child_path(parent.as_path(), name);
@@ -392,7 +339,7 @@ impl ItemStore {
             .expect("the name comes from a valid path");
         let mut proof = claim.as_path();
         loop {
-            let commit = self.commit(|multi| {
+            let commit = self.commit_markers.commit(|multi| {
                 multi.create(proof, "").mode(CreateMode::Ephemeral);
                 multi.delete(&item_path);
                 multi.delete(proof);
@@ -460,22 +407,6 @@ impl ItemStore {
 /// nodes.
 pub(super) async fn create_path(client: &Client, path: &ZPathBuf) -> Result<(), zk_client::Error> {
     create_missing(client, path, client.default_data(), CreateMode::Persistent).await
-}
-
-async fn create_missing(
-    client: &Client,
-    path: &ZPathBuf,
-    data: Bytes,
-    mode: CreateMode,
-) -> Result<(), zk_client::Error> {
-    match create_if_absent(client.create(path, data).mode(mode)).await {
-        // The server checks the parent's ACL before it checks whether the node exists.
-        Err(error) if error.is_no_auth() => match client.exists(path).send().await? {
-            Some(_) => Ok(()),
-            None => Err(error),
-        },
-        result => result.map(drop),
-    }
 }
 
 /// Returns the children of `path` and its pzxid. A missing node has no children.

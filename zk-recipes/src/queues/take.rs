@@ -10,10 +10,8 @@ use zk_proto::ZPathBuf;
 use super::store::ItemStore;
 use crate::error::{Error, ErrorKind, QueueError};
 use crate::session::{AttemptError, ConnectionMonitor};
-use crate::znode::commit_marker::MarkerReservation;
 
-/// A version that no item has. A delete with it changes nothing, but its commit marker still shows
-/// whether an earlier attempt has committed.
+/// A version that no item has. A delete with it is refused, which aborts any lost attempt.
 const NO_VERSION: i32 = -2;
 
 /// The result of deleting an item without claiming it.
@@ -32,14 +30,16 @@ pub(super) async fn take_item(
     item_path: &ZPathBuf,
     stat: &Stat,
 ) -> Result<TakeResult, AttemptError> {
-    let mut reservation = MarkerReservation::default();
     let mut connection = ConnectionMonitor::new(&store.client);
     let mut session = store.client.session_id();
-    let mut version = stat.version;
     loop {
         let is_checked = || connection.has_stayed_connected(session);
-        let taken = store.commit_reserved(&mut reservation, |multi| {
-            let version = if is_checked() { version } else { NO_VERSION };
+        let taken = store.commit_markers.commit(|multi| {
+            let version = if is_checked() {
+                stat.version
+            } else {
+                NO_VERSION
+            };
             multi.delete(item_path).version(version);
         });
         match taken.await {
@@ -56,8 +56,7 @@ pub(super) async fn take_item(
         session = store.client.session_id();
         let found = store.client.exists(item_path).send().await?;
         if found.is_none_or(|found| found.czxid != stat.czxid) {
-            // The lost attempt may just have committed late, which only its marker shows.
-            version = NO_VERSION;
+            return Ok(TakeResult::Gone);
         }
     }
 }

@@ -4,7 +4,9 @@
 //! node's children.
 
 pub(crate) mod commit_marker;
+pub(crate) mod commit_proof;
 pub(crate) mod keeper;
+pub(crate) mod late_node;
 pub(crate) mod owned_node;
 pub(crate) mod persistent_watch;
 pub(crate) mod wait_until;
@@ -12,7 +14,7 @@ pub(crate) mod wait_until;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use zk_client::{Client, Create, NodeData};
+use zk_client::{Client, Create, CreateMode, NodeData};
 use zk_proto::frame::DEFAULT_MAX_FRAME_BYTES;
 use zk_proto::{ZPath, ZPathBuf};
 
@@ -71,6 +73,23 @@ pub(crate) async fn create_if_absent(create: Create<'_>) -> Result<bool, zk_clie
         Ok(_) => Ok(true),
         Err(error) if error.is_node_exists() => Ok(false),
         Err(error) => Err(error),
+    }
+}
+
+/// Like [`create_if_absent`], but needs no permission if the node exists.
+pub(crate) async fn create_missing(
+    client: &Client,
+    path: &ZPathBuf,
+    data: Bytes,
+    mode: CreateMode,
+) -> Result<(), zk_client::Error> {
+    match create_if_absent(client.create(path, data).mode(mode)).await {
+        // The server checks the parent's ACL before it checks whether the node exists.
+        Err(error) if error.is_no_auth() => match client.exists(path).send().await? {
+            Some(_) => Ok(()),
+            None => Err(error),
+        },
+        result => result.map(drop),
     }
 }
 

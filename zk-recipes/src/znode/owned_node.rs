@@ -9,6 +9,7 @@ use zk_client::__private::protected::random_id;
 use zk_client::{Client, Error};
 use zk_proto::{CreateMode, SessionId, Stat, ZPath, ZPathBuf};
 
+use super::late_node::delete_late_nodes;
 use super::{ANY_VERSION, child_path};
 use crate::session::{AttemptError, ConnectionMonitor, ConnectionState};
 
@@ -30,6 +31,9 @@ pub(crate) struct OwnedNode {
     path: ZPathBuf,
     stat: Stat,
     gone: AtomicBool,
+    /// The client's loss count from before a create of this path that got no reply. It may commit
+    /// even after the node has been deleted.
+    unanswered_create: Option<u64>,
 }
 
 impl OwnedNode {
@@ -54,6 +58,7 @@ impl OwnedNode {
             path: created.path,
             stat: created.stat,
             gone: AtomicBool::new(false),
+            unanswered_create: None,
         })
     }
 
@@ -69,6 +74,7 @@ impl OwnedNode {
             path: ZPathBuf::new(path).expect("a UUID is a valid node name"),
             stat: Stat::default(),
             gone: AtomicBool::new(false),
+            unanswered_create: Some(client.loss_count()),
         };
         let create = || {
             let create = client.create(node.path(), client.default_data());
@@ -80,6 +86,8 @@ impl OwnedNode {
         let created = ConnectionMonitor::new(client)
             .retry_on_read_only(create)
             .await;
+        node.unanswered_create
+            .take_if(|loss_count| *loss_count == client.loss_count());
         node.stat = match created {
             Ok(created) => created.stat,
             // The reply was lost, and another client wrote to the node before the retry found it.
@@ -99,6 +107,7 @@ impl OwnedNode {
             path,
             stat,
             gone: AtomicBool::new(true),
+            unanswered_create: None,
         }
     }
 
@@ -211,5 +220,9 @@ pub(crate) fn is_same_node(created: &Stat, found: &Stat) -> bool {
 impl Drop for OwnedNode {
     fn drop(&mut self) {
         self.delete_in_background();
+        if let Some(loss_count) = self.unanswered_create {
+            let node = (self.path.clone(), ANY_VERSION);
+            delete_late_nodes(&self.client, loss_count, vec![node]);
+        }
     }
 }

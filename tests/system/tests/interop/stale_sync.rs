@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use system::mixed::{Kind, MixedEnsemble};
 use testkit::apache::Distribution;
 use testkit::proxy::{Direction, Proxy};
-use testkit::wait::with_timeout;
+use testkit::wait::{eventually, with_timeout};
 use tests::recipe_fixture::{connect, wait_state};
 use tests::recipe_support::{child_names, create, ok};
 use tests::server::Connect as _;
@@ -18,6 +18,7 @@ use tokio::time::sleep;
 use zk_client::{Client, CreateMode, OpCode, SessionState};
 use zk_recipes::atomic::DistributedAtomicValue;
 use zk_recipes::cache::CuratorCache;
+use zk_recipes::nodes::GroupMember;
 use zk_recipes::{DistributedBarrier, DistributedQueue, InterProcessMutex};
 
 use crate::support::until;
@@ -268,8 +269,8 @@ async fn apache_deposed_leader_does_not_cause_duplicate_put() {
     let observer = deposed.depose_leader().await;
 
     proxy.drop_next_reply(OpCode::MULTI, true);
-    // The only `exists` reads the commit marker.
-    proxy.disconnect_after_reply(OpCode::EXISTS);
+    // The only `getData` reads the commit marker.
+    proxy.disconnect_after_reply(OpCode::GET_DATA);
     let put = ok(queue.put("second").timeout(SESSION));
     tokio::join!(biased; deposed.wait_on_old_leader(), put);
     assert_eq!(child_names(&observer, PATH).await.len(), 2);
@@ -295,19 +296,14 @@ async fn apache_deposed_leader_does_not_make_cache_sync_stale() {
     assert_eq!(cache.get(PATH).unwrap().data(), b"new");
 }
 
-/// Takes and releases the lock at `path`, while the client's follower is stalled.
+/// Runs `calls` while the client's follower is stalled.
 ///
-/// The follower gets the create and the next handshake, and both connections are reset. The client
-/// then moves to another member.
-async fn lock_despite_resets(client: &Client, proxy: &Proxy, path: &str, other: SocketAddr) {
+/// The follower gets their first writes and the next handshake, and both connections are reset. The
+/// client then moves to another member.
+async fn run_despite_resets(calls: impl Future, proxy: &Proxy, other: SocketAddr) {
     /// Long enough for the follower to forward what it has received.
     const CONNECTION_TIME: Duration = Duration::from_millis(300);
 
-    let lock = async {
-        let mutex = InterProcessMutex::new(client, path).unwrap();
-        let guard = ok(mutex.acquire()).await;
-        ok(guard.release()).await;
-    };
     let reset = async {
         sleep(CONNECTION_TIME).await;
         let accepted = proxy.accepted();
@@ -320,12 +316,36 @@ async fn lock_despite_resets(client: &Client, proxy: &Proxy, path: &str, other: 
         proxy.set_upstream(other);
         proxy.reset_all();
     };
-    tokio::join!(biased; lock, reset);
+    tokio::join!(biased; calls, reset);
+}
+
+/// Makes one write with each of several recipes under `root`, and undoes all but the put.
+async fn write_with_each_recipe(client: &Client, root: &str) {
+    let lock = async {
+        let mutex = InterProcessMutex::new(client, format!("{root}/lock")).unwrap();
+        ok(ok(mutex.acquire()).await.release()).await;
+    };
+    let put = async {
+        let queue = DistributedQueue::new(client, format!("{root}/queue")).unwrap();
+        ok(queue.put("job")).await;
+    };
+    let barrier = async {
+        let barrier = DistributedBarrier::new(client, format!("{root}/barrier")).unwrap();
+        ok(barrier.set()).await;
+        ok(barrier.remove()).await;
+    };
+    let member = async {
+        let member = GroupMember::join(client, format!("{root}/group"), "ada", "").unwrap();
+        ok(member.wait_created()).await;
+        ok(member.leave()).await;
+    };
+    tokio::join!(lock, put, barrier, member);
 }
 
 #[tokio::test]
 #[ignore = "scheduled: needs Apache ZooKeeper"]
-async fn apache_late_create_does_not_block_lock_forever() {
+async fn apache_late_writes_are_not_applied_twice_and_leave_no_node() {
+    const PARENTS: [&str; 5] = ["lock", "queue", "queue-commits", "barrier-commits", "group"];
     const CLIENTS: usize = 8;
     /// The client deletes a late node after this long too.
     const SESSION: Duration = Duration::from_secs(30);
@@ -337,8 +357,10 @@ async fn apache_late_create_does_not_block_lock_forever() {
     for number in 0..CLIENTS {
         let proxy = Proxy::start(addr(&ensemble, stalled));
         let client = proxy.client(SESSION).await;
-        let path = format!("/lock-{number}");
-        create(&client, &path, "").await;
+        let path = format!("/client-{number}");
+        for parent in PARENTS {
+            ok(client.create(format!("{path}/{parent}"), "").with_parents()).await;
+        }
         contenders.push((client, proxy, path));
     }
     let sessions = || contenders.iter().map(|(client, ..)| client.session_id());
@@ -353,10 +375,10 @@ async fn apache_late_create_does_not_block_lock_forever() {
 
     stall_follower(true);
     let other = addr(&ensemble, healthy);
-    let locks = contenders
-        .iter()
-        .map(|(client, proxy, path)| lock_despite_resets(client, proxy, path, other));
-    join_all(locks).await;
+    let writes = contenders.iter().map(|(client, proxy, path)| {
+        run_despite_resets(write_with_each_recipe(client, path), proxy, other)
+    });
+    join_all(writes).await;
     stall_follower(false);
 
     // The leader handles a write from that follower after everything that the stall has delayed.
@@ -364,13 +386,25 @@ async fn apache_late_create_does_not_block_lock_forever() {
     create(&follower, "/flushed", "").await;
     let mut late_nodes = 0;
     for (.., path) in &contenders {
-        late_nodes += child_names(&follower, path).await.len();
+        late_nodes += child_names(&follower, &format!("{path}/lock")).await.len();
+        let items = child_names(&follower, &format!("{path}/queue")).await;
+        assert_eq!(items.len(), 1, "{path}");
+        assert_eq!(ok(follower.exists(format!("{path}/barrier"))).await, None);
     }
     println!("{late_nodes} of {CLIENTS} creates committed late");
 
     for (.., path) in &contenders {
-        let rival = InterProcessMutex::new(&observer, path).unwrap();
+        let rival = InterProcessMutex::new(&observer, format!("{path}/lock")).unwrap();
         drop(rival.acquire_timeout(2 * SESSION).await.unwrap());
+    }
+    for (client, ..) in &contenders {
+        let no_nodes = async || {
+            ok(client.get_ephemerals("/"))
+                .await
+                .is_empty()
+                .then_some(())
+        };
+        eventually("late nodes and markers are deleted", 2 * SESSION, no_nodes).await;
     }
     assert_eq!(sessions().collect::<Vec<_>>(), first_sessions);
 }

@@ -139,7 +139,7 @@ async fn simulated_update_is_fenced_however_many_markers_are_in_use() {
     proxy.stall_at_request(&[OpCode::MULTI]);
     let replace = async {
         wait_request(&proxy, before, &[OpCode::MULTI]).await;
-        other.delete("/reused").await.unwrap();
+        other.delete("/reused").with_children().await.unwrap();
         create(&other, "/reused", 100_i64.to_be_bytes().to_vec()).await;
         proxy.heal();
     };

@@ -290,7 +290,7 @@ async fn background_delete_is_skipped_if_its_session_has_expired() {
 async fn retried_removal_does_not_delete_recreated_barrier() {
     let (fixture, client, proxy, other) = setup_proxied_pair("reuse-barrier").await;
     let barrier = DistributedBarrier::new(&client, &fixture.path).unwrap();
-    barrier.set().await.unwrap();
+    client.create(&fixture.path, "").await.unwrap();
     let removed = recreate_after_delete(&proxy, &other, &fixture.path, barrier.remove());
     removed.await.unwrap();
     assert!(synced_stat(&other, &fixture.path).await.is_some());
@@ -415,7 +415,7 @@ async fn try_set_fails_after_value_is_recreated() {
 async fn atomic_update_is_retried_if_value_is_recreated() {
     let (fixture, client, proxy, other) = setup_proxied_pair("reuse-atomic").await;
     // Run the race both with and without a commit marker from an earlier write. When there is no
-    // marker, recreate the value once before and once after the update creates the marker.
+    // marker, recreate the value once after and once before the update creates the marker.
     let cases: [(bool, &[OpCode]); 3] = [
         (true, &[OpCode::MULTI]),
         (false, &[OpCode::MULTI]),

@@ -127,7 +127,7 @@ async fn cache_load_does_not_cost_leadership_when_small_nodes_precede_large_ones
 }
 
 #[tokio::test(start_paused = true)]
-async fn puts_that_share_markers_are_added_once_despite_resets_and_cancellation() {
+async fn concurrent_puts_are_added_once_despite_resets_and_cancellation() {
     let (_server, proxy, client) = simulate(TICK, SECOND * 30).await;
     proxy.latency(Duration::from_millis(10));
     for millis in (5..125).step_by(testkit::scaled(20, 2)) {

@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use testkit::proxy::Direction;
 use tests::recipe_fixture::{LONG_SESSION, stable_request_count};
 use tests::recipe_support::{assert_kind, fails, ok, simulate};
 use tests::server::{Connect as _, TestServer};
 use tokio::task::JoinSet;
+use tokio::time::{interval, sleep};
 use zk_client::Outcome;
 use zk_proto::OpCode;
 use zk_recipes::DistributedBarrier;
@@ -18,6 +20,7 @@ use zk_recipes::two_phase_commit::{
 };
 
 const TICK: Duration = Duration::from_secs(2);
+const ROUND_TRIP: Duration = Duration::from_millis(100);
 const CONTENDERS: usize = 60;
 /// Without backoff, the contenders retry in lockstep and make 1,830 attempts.
 const MAX_ATTEMPTS: usize = 12 * CONTENDERS;
@@ -73,19 +76,52 @@ async fn simultaneous_increments_do_not_retry_in_lockstep() {
     assert!(attempts < MAX_ATTEMPTS, "{attempts} attempts");
 }
 
-/// An add takes two round trips, or four if it has to create a commit marker.
+/// An add takes two round trips. A handle's first one takes three, because it creates a marker.
 #[tokio::test(start_paused = true)]
 async fn add_that_times_out_during_its_commit_does_not_slow_down_later_adds() {
-    const ROUND_TRIP: Duration = Duration::from_millis(100);
     let (_server, proxy, client) = simulate(TICK, LONG_SESSION).await;
     ok(client.create("/count", 0_i64.to_be_bytes())).await;
     let counter = DistributedAtomicLong::new(&client, "/count").unwrap();
     proxy.latency(ROUND_TRIP / 2);
-    let add = || counter.add(1).timeout(ROUND_TRIP * 7 / 2);
+    let add = || counter.add(1).timeout(ROUND_TRIP * 5 / 2);
     assert_eq!(fails(add()).await.outcome(), Outcome::Unknown);
     for expected in 2..=100 {
         assert_eq!(ok(add()).await, expected);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn counter_under_even_load_recovers_from_silence() {
+    const SILENCE: Duration = Duration::from_secs(2);
+    const ADD_TIMEOUT: Duration = Duration::from_secs(1);
+    const ADDS: usize = 100;
+    /// The adds that start during the silence, and a few after it.
+    const MAX_TIMEOUTS: usize = 10;
+
+    let (_server, proxy, client) = simulate(TICK, LONG_SESSION).await;
+    let counter = DistributedAtomicLong::new(&client, "/count").unwrap();
+    ok(counter.add(0)).await;
+    proxy.latency(ROUND_TRIP / 2);
+    let adds = async {
+        // The counter is busy for 80% of the time.
+        let mut ticks = interval(ROUND_TRIP * 5 / 2);
+        let mut adds = JoinSet::new();
+        for _ in 0..ADDS {
+            ticks.tick().await;
+            let counter = counter.clone();
+            adds.spawn(async move { counter.add(1).timeout(ADD_TIMEOUT).await });
+        }
+        adds.join_all().await
+    };
+    let silence = async {
+        sleep(SILENCE + ROUND_TRIP).await;
+        proxy.stall(Direction::ToClient, true);
+        sleep(SILENCE).await;
+        proxy.stall(Direction::ToClient, false);
+    };
+    let (results, ()) = tokio::join!(adds, silence);
+    let timeouts = results.iter().filter(|result| result.is_err()).count();
+    assert!((1..=MAX_TIMEOUTS).contains(&timeouts), "{timeouts}");
 }
 
 #[tokio::test(start_paused = true)]

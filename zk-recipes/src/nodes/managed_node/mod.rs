@@ -22,6 +22,7 @@
 //!   change is not reverted.
 //! * The node is re-created even if the server rejected the latest data.
 
+mod late_create;
 mod ownership;
 mod state;
 mod task;

@@ -14,6 +14,7 @@ use zk_client::{
     Client, CreateMode, ErrorCode, OneshotWatch, Outcome, SessionId, Stat, ZPathBuf, Zxid,
 };
 
+use super::late_create::LateCreates;
 use super::ownership::{Action, NodeKind, Ownership};
 use super::{ManagedNode, ManagedNodeWatcher};
 use crate::error::{Error, ErrorKind};
@@ -84,6 +85,7 @@ struct NodeTask {
     /// The czxid of our node; `None` if it does not exist or its create is still in flight.
     czxid: Option<Zxid>,
     ownership: Ownership,
+    late_creates: LateCreates,
     /// The session and czxid with which the node was last known to exist.
     confirmed: Option<(SessionId, Zxid)>,
     /// The node's czxid and the data generation at the time of the last write.
@@ -138,6 +140,7 @@ impl ManagedNode {
             create_first: matches!(kind, NodeKind::Ephemeral | NodeKind::Ttl(_)),
             czxid: None,
             ownership: Ownership::new(take_over),
+            late_creates: LateCreates::new(client, &path),
             confirmed: None,
             written: None,
             last_write: None,
@@ -350,7 +353,15 @@ impl NodeTask {
         };
         let sent_at = Instant::now();
         self.unconfirmed = Some(desired.data.clone());
-        let created = create.with_container_parents().send().await;
+        let create = create.with_container_parents().send();
+        let created = match self.kind {
+            NodeKind::Ephemeral => {
+                self.late_creates
+                    .track(session, &desired.data, create)
+                    .await
+            }
+            _ => create.await,
+        };
         self.unconfirmed.take_if(|_| has_known_outcome(&created));
         let created = created?;
         // Creating a TTL node starts its first period.
@@ -386,7 +397,12 @@ impl NodeTask {
             if bump {
                 multi.set_data(&self.path, desired.data.clone());
             }
-            match multi.commit().await {
+            let commit = multi.commit();
+            match self
+                .late_creates
+                .track(session, &desired.data, commit)
+                .await
+            {
                 // The node's own ACL or schema forbids writes.
                 Err(failed) if failed.failed_index() == Some(BUMP_OP_INDEX) => bump = false,
                 replaced => break replaced,

@@ -21,7 +21,7 @@ async fn fs_r3_barrier_can_be_set_and_removed_when_replies_are_lost() {
     let barrier = DistributedBarrier::new(&client, &fixture.path).unwrap();
     for fate in FATES {
         let connections = proxy.accepted();
-        proxy.disconnect_at_request(OpCode::CREATE2, 1, fate);
+        proxy.disconnect_at_request(OpCode::MULTI, 1, fate);
         ok(barrier.set()).await;
         assert!(synced_stat(&observer, &fixture.path).await.is_some());
         proxy.disconnect_at_request(OpCode::DELETE, 1, fate);

@@ -3,6 +3,7 @@
 mod errors;
 mod faults;
 mod simulated_attempts;
+mod simulated_bursts;
 mod simulated_chaos;
 mod simulated_close;
 mod simulated_cost;

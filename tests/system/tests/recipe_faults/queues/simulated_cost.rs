@@ -176,8 +176,9 @@ async fn steady_producer_with_timeouts_recovers_without_retry_storm() {
     const LATENCY: Duration = Duration::from_millis(5);
     const SILENCE: Duration = Duration::from_secs(5);
     const PUTS_AFTER_RESET: usize = 2_000;
-    /// One for each put, and a few for each of the 500 that are in flight at the reset.
-    const MAX_TRANSACTIONS: usize = 5_000;
+    /// One for each put, a few for each of the 500 that are in flight at the reset, and a delete
+    /// for the marker of each one that has timed out.
+    const MAX_TRANSACTIONS: usize = 6_000;
     /// Enough time to reconnect and to retry a put.
     const RECOVERY: Duration = Duration::from_millis(500);
 
@@ -211,8 +212,8 @@ async fn steady_producer_with_timeouts_recovers_without_retry_storm() {
 
     let timeouts = puts.join_all().await.into_iter().flatten();
     let needless_timeouts = timeouts.filter(|time| *time > reset + RECOVERY).count();
-    // The deletes of the retired markers count too.
-    sleep(LONG_SESSION).await;
+    // The delayed deletes of markers count too.
+    sleep(2 * LONG_SESSION).await;
     let transactions = transaction_count(&proxy);
     println!("{transactions} transactions, {needless_timeouts} needless timeouts");
     assert!(transactions < MAX_TRANSACTIONS, "{transactions}");

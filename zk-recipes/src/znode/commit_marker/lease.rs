@@ -1,0 +1,227 @@
+//! The requests of a call that has a marker to itself.
+
+use bytes::Bytes;
+use zk_client::__private::with_outcome;
+use zk_client::{Client, CreateMode, Error, ErrorKind, Multi, Outcome};
+use zk_proto::{SessionId, ZPathBuf, Zxid};
+
+use super::CommitMarkers;
+use super::pool::Marker;
+use super::rules::{Event, Step};
+use crate::session::ConnectionMonitor;
+
+/// Adds a caller's operations to a transaction.
+pub(super) type Build<'b> = &'b (dyn Fn(&mut Multi<'_>) + Sync);
+
+/// Why a call has failed with its marker.
+pub(super) enum Failure {
+    /// Nothing was committed, and another marker may do.
+    Retry,
+    /// Nothing was committed, because the marker could not be created.
+    NoMarker(Error),
+    Other(Error),
+}
+
+/// The exclusive use of a marker. Unless it is [released](Self::release), the marker is deleted.
+pub(super) struct Lease<'m> {
+    markers: &'m CommitMarkers,
+    /// Monitors a view that is pinned to the marker's session.
+    connection: ConnectionMonitor,
+    /// The marker's path in that view.
+    path: ZPathBuf,
+    marker: Marker,
+}
+
+impl<'m> Lease<'m> {
+    pub(super) fn new(markers: &'m CommitMarkers, marker: Marker, session: SessionId) -> Self {
+        let path = markers.parent.join(marker.name());
+        Self {
+            markers,
+            connection: ConnectionMonitor::new(&markers.client.with_session(session)),
+            path: path.expect("the name comes from a valid path"),
+            marker,
+        }
+    }
+
+    pub(super) fn release(self) {
+        self.markers.pool.put(self.marker, self.markers.id);
+    }
+
+    fn client(&self) -> &Client {
+        self.connection.client()
+    }
+
+    /// Commits the transaction at most once, by the [rules](super::rules).
+    pub(super) async fn commit(&mut self, build: Build<'_>) -> Result<(), Failure> {
+        let token = self.markers.pool.next_id().to_string();
+        let mut lost = None;
+        let mut refusal = None;
+        let mut step = self.marker.state.begin();
+        let outcome = loop {
+            let event = match step {
+                Step::Send | Step::Abort => {
+                    let written = match step {
+                        Step::Send => self.write(build, &token).await,
+                        _ => self.write(&|_| {}, "").await,
+                    };
+                    let event = self.event_for(&written);
+                    match written {
+                        Err(error) if event == Event::Lost => lost = Some(error),
+                        Err(error) if step == Step::Send => refusal = Some(self.classify(error)),
+                        // The caller needs to know why its transaction was refused, not the abort.
+                        _ => {}
+                    }
+                    event
+                }
+                Step::CreateParent => match self.markers.create_container(self.client()).await {
+                    Ok(()) => Event::ParentCreated,
+                    Err(error) => {
+                        refusal = Some(no_marker(error));
+                        Event::Refused
+                    }
+                },
+                Step::Check => self.check(&token).await.unwrap_or(Event::Unreadable),
+                Step::Finish(outcome) => break outcome,
+            };
+            step = self.marker.state.next(event, self.markers.parent_kind);
+        };
+        match outcome {
+            Outcome::Done => Ok(()),
+            Outcome::NotDone => Err(refusal.expect("only a refusal leads to this outcome")),
+            Outcome::Unknown => {
+                let lost = lost.expect("only a lost reply leads to this outcome");
+                Err(Failure::Other(with_outcome(lost, Outcome::Unknown)))
+            }
+        }
+    }
+
+    /// Sends the operations from `build`, and a write of `data` to the marker.
+    async fn write(&self, build: Build<'_>, data: &str) -> Result<(), Error> {
+        let write = || async {
+            let mut multi = self.client().multi();
+            // The caller's operations go first, because they may create the marker's parent.
+            build(&mut multi);
+            let data = Bytes::copy_from_slice(data.as_bytes());
+            match self.marker.state.version() {
+                Some(version) => {
+                    multi.set_data(&self.path, data).version(version);
+                }
+                None => {
+                    multi.create(&self.path, data).mode(CreateMode::Ephemeral);
+                }
+            }
+            multi.commit().await.map(drop).map_err(Error::from)
+        };
+        self.connection.retry_on_read_only(write).await
+    }
+
+    async fn check(&self, token: &str) -> Result<Event, Error> {
+        let client = self.client();
+        // The lost request may have gone through another server, so this one may not have it.
+        self.connection
+            .commit_noop(client, self.path.as_path())
+            .await?;
+        let node = match client.get_data(&self.path).send().await {
+            Ok(node) => Some(node),
+            Err(error) if error.is_no_node() => None,
+            Err(error) => return Err(error),
+        };
+        Ok(Event::Read {
+            version: node.as_ref().map(|node| node.stat.version),
+            has_token: node.is_some_and(|node| node.data == token),
+        })
+    }
+
+    fn event_for<T>(&self, written: &Result<T, Error>) -> Event {
+        let is_create = self.marker.state.version().is_none();
+        match written {
+            Ok(_) => Event::Committed,
+            Err(error) if error.outcome() != Outcome::NotDone => Event::Lost,
+            Err(error) if is_create && error.is_no_node() && self.is_about_marker(error) => {
+                Event::ParentMissing
+            }
+            Err(_) => Event::Refused,
+        }
+    }
+
+    fn is_about_marker(&self, error: &Error) -> bool {
+        error.path() == Some(self.path.as_str())
+    }
+
+    /// Returns what the refusal of a write means to the call.
+    fn classify(&self, error: Error) -> Failure {
+        let is_full = matches!(error.kind(), ErrorKind::TooManyEphemerals { .. });
+        match self.marker.state.version() {
+            Some(_) if self.is_about_marker(&error) => Failure::Retry,
+            None if self.is_about_marker(&error) || is_full => no_marker(error),
+            _ => error.into(),
+        }
+    }
+
+    /// Creates the marker unless it exists.
+    pub(super) async fn attach(&mut self) -> Result<(), Failure> {
+        if self.marker.state.version().is_none() {
+            self.marker.state.begin();
+            let created = self.create().await;
+            self.on_created(created)?;
+        }
+        Ok(())
+    }
+
+    /// Like [`attach`](Self::attach), and returns the czxid of the marker's parent. It is read
+    /// again unless it is known to be `expected`.
+    pub(super) async fn fence(&mut self, expected: Option<Zxid>) -> Result<Option<Zxid>, Failure> {
+        if self.marker.state.version().is_none() {
+            self.marker.state.begin();
+            let read_parent = self.client().exists(&self.markers.parent).send();
+            let (created, parent) = tokio::join!(biased; self.create(), read_parent);
+            let czxid = self.on_created(created)?;
+            // Either request may have been retried, so check that the read came second.
+            let parent = parent?.filter(|parent| parent.pzxid >= czxid);
+            self.marker.parent_czxid = parent.map(|parent| parent.czxid);
+        }
+        let known = self.marker.parent_czxid;
+        if known.is_none() || expected.is_some_and(|expected| known != Some(expected)) {
+            let parent = self.client().exists(&self.markers.parent).send().await?;
+            self.marker.parent_czxid = parent.map(|parent| parent.czxid);
+        }
+        Ok(self.marker.parent_czxid)
+    }
+
+    async fn create(&self) -> Result<Zxid, Error> {
+        let create = self.client().create(&self.path, "");
+        let created = create.mode(CreateMode::Ephemeral).send().await?;
+        Ok(created.stat.czxid)
+    }
+
+    fn on_created(&mut self, created: Result<Zxid, Error>) -> Result<Zxid, Failure> {
+        let event = self.event_for(&created);
+        self.marker.state.next(event, self.markers.parent_kind);
+        created.map_err(|error| match event {
+            // This create is no part of the transaction, so another marker is as good.
+            Event::Lost => Failure::Retry,
+            _ => no_marker(error),
+        })
+    }
+}
+
+fn no_marker(error: Error) -> Failure {
+    match with_outcome(error, Outcome::NotDone).into() {
+        Failure::Other(error) => Failure::NoMarker(error),
+        failure => failure,
+    }
+}
+
+impl From<Error> for Failure {
+    /// Converts the error of a request that was not applied.
+    fn from(error: Error) -> Self {
+        // An expiry is permanent for the pinned request, but the next session has new markers.
+        let is_expired = matches!(error.kind(), ErrorKind::SessionExpired);
+        let is_read_only = error.code() == Some(zk_client::ErrorCode::NOT_READ_ONLY);
+        if error.is_transient() || is_expired || is_read_only {
+            Self::Retry
+        } else {
+            Self::Other(error)
+        }
+    }
+}

@@ -1,0 +1,227 @@
+//! Transactions that commit at most once, and whose outcome survives a lost reply.
+//!
+//! [`CommitMarkers`] adds a write to an ephemeral node, the *commit marker*, to each transaction.
+//! After a lost reply, it reads that node to find out whether the transaction committed.
+//!
+//! | Module | Responsibility | I/O |
+//! |---|---|---|
+//! | `rules` | Decides what a call does after each reply | no |
+//! | `lease` | Sends the requests of a call | yes |
+//! | `pool` | Keeps idle markers, and deletes the others | yes |
+//! | `admission` | Limits the number of markers in use | yes |
+
+mod admission;
+mod lease;
+mod pool;
+mod rules;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use uuid::Uuid;
+use uuid::fmt::Hyphenated;
+use zk_client::__private::ClientExt as _;
+use zk_client::{Client, CreateMode, Error, ErrorKind, Multi};
+use zk_proto::{ZPathBuf, Zxid};
+
+use self::admission::{Admission, permits_for};
+use self::lease::{Build, Failure, Lease};
+use self::pool::{Marker, Pool};
+use self::rules::Parent;
+use super::commit_proof::commit_unmarked;
+use super::create_missing;
+use crate::session::ConnectionMonitor;
+
+/// The name prefix of commit marker nodes.
+const MARKER_PREFIX: &str = "commit-";
+
+/// Returns whether `name` is the name of a commit marker, regardless of which client created it.
+pub(crate) fn is_commit_marker(name: &str) -> bool {
+    let id = name.strip_prefix(MARKER_PREFIX).map(Uuid::parse_str);
+    id.is_some_and(|id| id.is_ok())
+}
+
+/// What a transaction needs of its marker's parent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Requirement {
+    /// The transaction creates the parent.
+    Absent,
+    Exists,
+    Czxid(Zxid),
+}
+
+/// Commits transactions together with a write to a marker under one parent.
+///
+/// The idle markers that this handle used last are deleted when it is dropped.
+#[derive(Debug)]
+pub(crate) struct CommitMarkers {
+    id: u64,
+    client: Client,
+    /// The parent of the marker nodes, in the client's namespace and on the server.
+    parent: ZPathBuf,
+    server_parent: ZPathBuf,
+    parent_kind: Parent,
+    pool: Arc<Pool>,
+    admission: Arc<Admission>,
+    /// The number of permits that each transaction takes from `admission`.
+    permits: u32,
+}
+
+impl CommitMarkers {
+    /// Keeps the markers under a recipe's own node, which any client may delete with them.
+    ///
+    /// `client` must be configured to retry requests indefinitely on connection loss.
+    pub(crate) fn under_node(client: Client, parent: ZPathBuf) -> Self {
+        Self::new(client, parent, Parent::Recipe)
+    }
+
+    /// Like [`under_node`](Self::under_node), for a container that is created on demand.
+    ///
+    /// Curator's recipes need no permission there. If the client may not create a marker, or its
+    /// session has no room for one, the transaction is sent without it, and a lost reply leaves the
+    /// outcome unknown. Each transaction tries a marker first, because ACLs can change.
+    pub(crate) fn in_container(client: Client, parent: ZPathBuf) -> Self {
+        Self::new(client, parent, Parent::Container)
+    }
+
+    fn new(client: Client, parent: ZPathBuf, parent_kind: Parent) -> Self {
+        let server_parent = parent.as_path().prepend_chroot(client.root().as_path());
+        let path_bytes = server_parent.as_str().len() + MARKER_PREFIX.len() + Hyphenated::LENGTH;
+        let pool = client.extension::<Pool>();
+        Self {
+            id: pool.next_id(),
+            admission: client.extension(),
+            permits: permits_for(&client, path_bytes),
+            client,
+            parent,
+            server_parent,
+            parent_kind,
+            pool,
+        }
+    }
+
+    /// Commits a transaction at most once. Waits for a session first.
+    ///
+    /// `build` is called just before each attempt is sent.
+    ///
+    /// # Errors
+    ///
+    /// If the error's [outcome](Error::outcome) is `NotDone`, no attempt can commit later, so the
+    /// caller may try again. It is unknown if a reply was lost, and then the session ended, or the
+    /// marker was deleted or could not be used.
+    ///
+    /// # Cancellation
+    ///
+    /// If the future is dropped, the transaction may or may not commit.
+    pub(crate) async fn commit(&self, build: impl Fn(&mut Multi<'_>) + Sync) -> Result<(), Error> {
+        self.run(Requirement::Exists, &build).await.map(drop)
+    }
+
+    /// Like [`commit`](Self::commit), but returns `false` without committing unless the markers'
+    /// parent has the czxid `parent_czxid`.
+    ///
+    /// The check is atomic with the commit, because the transaction writes to a marker under that
+    /// parent. If the parent has been deleted, the marker has been deleted too, so the write fails.
+    ///
+    /// With `None`, the transaction must create the parent. If its reply is lost and its marker is
+    /// missing, the outcome is unknown, because another client may have deleted both nodes.
+    pub(crate) async fn commit_fenced(
+        &self,
+        parent_czxid: Option<Zxid>,
+        build: impl Fn(&mut Multi<'_>) + Sync,
+    ) -> Result<bool, Error> {
+        let requirement = parent_czxid.map_or(Requirement::Absent, Requirement::Czxid);
+        self.run(requirement, &build).await
+    }
+
+    /// Makes sure that a marker is ready for [`commit_fenced`](Self::commit_fenced). A caller that
+    /// runs this beside its own read saves a round trip.
+    pub(crate) async fn prepare(&self) {
+        let _permit = self.admission.admit(&self.client, self.permits).await;
+        // After a failure, the commit tries again and reports the error.
+        if let Ok(mut lease) = self.lease(Requirement::Exists).await {
+            drop(lease.fence(None).await);
+            lease.release();
+        }
+    }
+
+    /// Creates the markers' parent, and its missing ancestors, as containers.
+    pub(crate) async fn create_container(&self, client: &Client) -> Result<(), Error> {
+        create_missing(client, &self.parent, Bytes::new(), CreateMode::Container).await
+    }
+
+    async fn run(&self, requirement: Requirement, build: Build<'_>) -> Result<bool, Error> {
+        let _permit = self.admission.admit(&self.client, self.permits).await;
+        loop {
+            let mut lease = self.lease(requirement).await?;
+            let result = self.run_with(&mut lease, requirement, build).await;
+            lease.release();
+            match result {
+                Ok(is_committed) => return Ok(is_committed),
+                // Whatever has made this marker useless has probably done so to the others too.
+                Err(Failure::Retry) => self.pool.remove_under(self.server_parent.as_path()),
+                Err(Failure::NoMarker(error)) if self.may_go_without_marker(&error) => {
+                    return commit_unmarked(&self.client, build).await.map(|()| true);
+                }
+                Err(Failure::NoMarker(error) | Failure::Other(error)) => return Err(error),
+            }
+        }
+    }
+
+    async fn run_with(
+        &self,
+        lease: &mut Lease<'_>,
+        requirement: Requirement,
+        build: Build<'_>,
+    ) -> Result<bool, Failure> {
+        match requirement {
+            Requirement::Czxid(czxid) => match lease.fence(Some(czxid)).await {
+                Ok(found) if found == Some(czxid) => {}
+                Ok(_) => return Ok(false),
+                Err(Failure::NoMarker(error)) if error.is_no_node() => return Ok(false),
+                Err(failure) => return Err(failure),
+            },
+            // If the transaction created its marker, a late attempt could commit as soon as another
+            // client had deleted that.
+            Requirement::Exists if self.parent_kind == Parent::Recipe => lease.attach().await?,
+            Requirement::Exists | Requirement::Absent => {}
+        }
+        lease.commit(build).await?;
+        Ok(true)
+    }
+
+    /// Waits for a session, and takes an idle marker or a new one.
+    async fn lease(&self, requirement: Requirement) -> Result<Lease<'_>, Error> {
+        let mut connection = ConnectionMonitor::new(&self.client);
+        let session = loop {
+            if let Some(session) = connection.wait_connected().await.session() {
+                break session;
+            }
+            // The client has stopped, so this fails with an error that explains why.
+            commit_unmarked(&self.client, |multi| {
+                multi.check(&self.parent);
+            })
+            .await?;
+        };
+        let parent = self.server_parent.as_path();
+        let idle = match requirement {
+            Requirement::Absent => None,
+            Requirement::Exists | Requirement::Czxid(_) => self.pool.take(parent, session),
+        };
+        let marker = idle.unwrap_or_else(|| Marker::new(&self.client, parent, session));
+        Ok(Lease::new(self, marker, session))
+    }
+
+    /// A full session is no reason to fail, because the transaction may be putting back the only
+    /// copy of an item.
+    fn may_go_without_marker(&self, error: &Error) -> bool {
+        let is_full = matches!(error.kind(), ErrorKind::TooManyEphemerals { .. });
+        self.parent_kind == Parent::Container && (error.is_no_auth() || is_full)
+    }
+}
+
+impl Drop for CommitMarkers {
+    fn drop(&mut self) {
+        self.pool.remove_used_by(self.id);
+    }
+}

@@ -1,0 +1,173 @@
+//! The markers that a client keeps between transactions.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use tokio::time::Instant;
+use zk_client::__private::ClientExt as _;
+use zk_client::__private::protected::random_id;
+use zk_client::Client;
+use zk_proto::{SessionId, ZPath, ZPathBuf, Zxid};
+
+use super::MARKER_PREFIX;
+use super::rules::{Cleanup, MarkerState};
+use crate::sync::Mutex;
+
+/// The number of idle markers that a client keeps indefinitely.
+const MAX_IDLE_MARKERS: usize = 128;
+/// How long further ones are kept, so that a burst does not create and delete one for each
+/// transaction.
+const SURPLUS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A marker node, which is deleted on drop.
+#[derive(Debug)]
+pub(super) struct Marker {
+    /// A view without a namespace, because views with different namespaces share the pool.
+    client: Client,
+    server_path: ZPathBuf,
+    session: SessionId,
+    /// The client's count of lost connections before the node was created.
+    loss_count: u64,
+    pub(super) state: MarkerState,
+    /// The czxid of the node's parent, if it has been read since the node was created.
+    pub(super) parent_czxid: Option<Zxid>,
+}
+
+impl Marker {
+    /// Picks the name of a new marker under `server_parent`.
+    pub(super) fn new(client: &Client, server_parent: ZPath<'_>, session: SessionId) -> Self {
+        let server_path = server_parent.join(&format!("{MARKER_PREFIX}{}", random_id()));
+        Self {
+            client: client.bare_view(),
+            server_path: server_path.expect("a UUID is a valid node name"),
+            session,
+            loss_count: client.loss_count(),
+            state: MarkerState::default(),
+            parent_czxid: None,
+        }
+    }
+
+    pub(super) fn name(&self) -> &str {
+        self.server_path.name().unwrap_or_default()
+    }
+
+    fn is_under(&self, server_parent: ZPath<'_>) -> bool {
+        self.server_path.parent() == Some(server_parent)
+    }
+}
+
+impl Drop for Marker {
+    fn drop(&mut self) {
+        // The marker of an earlier session ends with that session.
+        if self.session != self.client.session_id() {
+            return;
+        }
+        let path = self.server_path.clone();
+        match self.state.cleanup() {
+            Cleanup::Nothing => {}
+            Cleanup::Delete => self.client.delete_unique_in_background(path.as_path()),
+            Cleanup::DeleteAfterLateWrites => {
+                self.client
+                    .clean_up_after_write(self.loss_count, move |client| {
+                        let path = path.clone();
+                        Box::pin(async move { client.delete(path).unique_name().quietly().await })
+                    });
+            }
+        }
+    }
+}
+
+#[derive(Debug)]
+struct IdleMarker {
+    marker: Marker,
+    /// The id of the handle that used the marker last, and that removes it on drop.
+    last_user: u64,
+    since: Instant,
+}
+
+#[derive(Debug, Default)]
+struct Idle {
+    /// Least recently used first.
+    markers: VecDeque<IdleMarker>,
+    /// Whether a task is deleting the markers beyond [`MAX_IDLE_MARKERS`].
+    is_trimming: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Pool {
+    idle: Mutex<Idle>,
+    last_id: AtomicU64,
+}
+
+impl Pool {
+    /// Returns a number that is unique within the client.
+    pub(super) fn next_id(&self) -> u64 {
+        self.last_id.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Removes and returns the most recently used marker of `session` under `server_parent`.
+    pub(super) fn take(&self, server_parent: ZPath<'_>, session: SessionId) -> Option<Marker> {
+        let markers = &mut self.idle.lock().markers;
+        let is_usable = |IdleMarker { marker, .. }: &IdleMarker| {
+            marker.session == session && marker.is_under(server_parent)
+        };
+        if let Some(index) = markers.iter().rposition(is_usable) {
+            return markers.remove(index).map(|idle| idle.marker);
+        }
+        // The caller creates a marker, so bursts on several paths would otherwise add up.
+        if markers.len() > MAX_IDLE_MARKERS {
+            markers.pop_front();
+        }
+        None
+    }
+
+    /// Keeps `marker` for another transaction if it is reusable, and deletes it otherwise.
+    pub(super) fn put(self: &Arc<Self>, marker: Marker, last_user: u64) {
+        if !marker.state.is_reusable() {
+            return;
+        }
+        let mut idle = self.idle.lock();
+        if idle.markers.len() >= MAX_IDLE_MARKERS && !idle.is_trimming {
+            idle.is_trimming = true;
+            marker.client.runtime().spawn(trim(Arc::downgrade(self)));
+        }
+        idle.markers.push_back(IdleMarker {
+            marker,
+            last_user,
+            since: Instant::now(),
+        });
+    }
+
+    /// Deletes the idle markers under `server_parent`.
+    pub(super) fn remove_under(&self, server_parent: ZPath<'_>) {
+        let markers = &mut self.idle.lock().markers;
+        markers.retain(|idle| !idle.marker.is_under(server_parent));
+    }
+
+    /// Deletes the idle markers that the handle with the id `user` used last.
+    pub(super) fn remove_used_by(&self, user: u64) {
+        let markers = &mut self.idle.lock().markers;
+        markers.retain(|idle| idle.last_user != user);
+    }
+}
+
+/// Deletes surplus markers as they time out, until there are none.
+async fn trim(pool: Weak<Pool>) {
+    loop {
+        tokio::time::sleep(SURPLUS_TIMEOUT).await;
+        let Some(pool) = pool.upgrade() else {
+            return;
+        };
+        let mut idle = pool.idle.lock();
+        let surplus = idle.markers.len().saturating_sub(MAX_IDLE_MARKERS);
+        let has_timed_out = |idle: &IdleMarker| idle.since.elapsed() >= SURPLUS_TIMEOUT;
+        let timed_out = idle.markers.partition_point(has_timed_out);
+        idle.markers.drain(..surplus.min(timed_out));
+        if surplus <= timed_out {
+            idle.is_trimming = false;
+            return;
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! Deletes the nodes of a create that commits after the client has given up on it.
+//!
+//! See "Late writes" in `docs/sessions.md`.
+
+use std::sync::Arc;
+
+use zk_client::__private::ClientExt as _;
+use zk_client::{Client, Error};
+use zk_proto::{ZPath, ZPathBuf};
+
+/// Deletes `nodes`, which are paths and versions, once the unanswered write that was to create them
+/// can no longer commit. `loss_count` is the client's count from before that write.
+///
+/// The first name must be unique to that write, and no longer in use. The nodes are deleted in one
+/// transaction, so the others are safe if they belong to somebody else.
+pub(crate) fn delete_late_nodes(client: &Client, loss_count: u64, nodes: Vec<(ZPathBuf, i32)>) {
+    let nodes = Arc::<[_]>::from(nodes);
+    client.clean_up_after_write(loss_count, move |client| {
+        let nodes = Arc::clone(&nodes);
+        Box::pin(async move {
+            let mut multi = client.multi();
+            for (path, version) in nodes.iter() {
+                multi.delete(path).version(*version);
+            }
+            match multi.commit().await.map_err(Error::from) {
+                Ok(_) if client.loss_count() != loss_count => {
+                    log_late_node(&client, nodes[0].0.as_path())
+                }
+                Err(error) if !error.is_no_node() && !error.is_bad_version() => return Err(error),
+                _ => {}
+            }
+            Ok(())
+        })
+    });
+}
+
+pub(crate) fn log_late_node(client: &Client, path: ZPath<'_>) {
+    tracing::warn!(
+        %path,
+        session_id = %client.session_id(),
+        "deleted an unused ephemeral node whose create committed late, after a reconnect; other \
+         clients may have taken it for a member or a claim until now"
+    );
+}
