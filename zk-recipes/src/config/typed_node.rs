@@ -48,8 +48,9 @@ use crate::znode::wait_until::NodeWatch;
 /// # Lost replies
 ///
 /// A write is never applied twice. If its reply is lost, a conditional write is sent again while
-/// the node's version shows that it was not applied. Otherwise the call fails with an unknown
-/// [outcome](Error::outcome), and you can read the node to decide what to do.
+/// the node's version shows that it was not applied. Otherwise, and if the write was to create the
+/// node, the call fails with an unknown [outcome](Error::outcome). You can then read the node to
+/// decide what to do.
 ///
 /// A [`DistributedAtomicValue`] can also resolve that case, but needs a child node to do so. A
 /// `TypedNode` creates no children, so the node can be ephemeral and any client can delete it. As

@@ -81,10 +81,10 @@ impl Fixture {
     /// before the call has seen that.
     async fn commit_late_then_expire<F: Future>(&self, call: F) -> F::Output {
         self.hold(OpCode::MULTI, 1);
+        let expire = self.server.kill_session(&self.client);
         let faults = async {
-            self.proxy.before_request(OpCode::MULTI, 2, async {}).await;
+            self.proxy.before_request(HEARTBEAT, 1, async {}).await;
             self.proxy.release_late_request();
-            let expire = self.server.kill_session(&self.client);
             self.proxy.before_request(HEARTBEAT, 1, expire).await;
         };
         tokio::join!(biased; faults, call).1

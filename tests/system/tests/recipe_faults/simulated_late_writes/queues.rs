@@ -1,7 +1,7 @@
 //! A put, a take or an ack that commits late is applied once, and reports what happened.
 
 use futures_util::future::join_all;
-use testkit::proxy::RequestFate;
+use testkit::proxy::{HEARTBEAT, RequestFate};
 use tests::recipe_support::queues::{drain, next_delivery, queue_at};
 use tests::recipe_support::{TICK, anyone, create, fails, ok};
 use tokio::time::{Duration, sleep, timeout};
@@ -165,27 +165,24 @@ async fn ack_that_commits_just_before_its_retry_succeeds() {
     let mut consumer = queue_at(&fixture.client, PATH).consume();
     let job = next_delivery(&mut consumer).await;
     fixture.hold(OpCode::MULTI, 1);
-    let release = fixture.proxy.before_request(OpCode::MULTI, 2, async {
-        fixture.proxy.release_late_request();
-    });
-    tokio::join!(biased; release, ok(job.ack()));
+    ok(fixture.commit_late_before_retry(job.ack())).await;
     assert_eq!(fixture.child_count(PATH).await, 0);
 }
 
 /// The delete commits just before its retry, before the abort that follows, or after that.
 #[tokio::test(start_paused = true)]
 async fn take_returns_its_item_whenever_its_delete_commits_late() {
-    for nth_multi in 2..=4 {
+    for (op, nth) in [(HEARTBEAT, 1), (OpCode::MULTI, 2), (OpCode::MULTI, 3)] {
         let fixture = Fixture::start().await;
         let Fixture { client, proxy, .. } = &fixture;
         let queue = SimpleDistributedQueue::new(client, PATH).unwrap();
         ok(queue.put_all(["first", "second"])).await;
         fixture.hold(OpCode::MULTI, 1);
-        let commit_late = proxy.before_request(OpCode::MULTI, nth_multi, async {
+        let commit_late = proxy.before_request(op, nth, async {
             proxy.release_late_request();
         });
         let (_, taken) = tokio::join!(biased; ok(timeout(DELAY, commit_late)), ok(queue.take()));
-        assert_eq!(taken, "first", "{nth_multi}");
-        assert_eq!(ok(queue.len()).await, 1, "{nth_multi}");
+        assert_eq!(taken, "first", "{op} {nth}");
+        assert_eq!(ok(queue.len()).await, 1, "{op} {nth}");
     }
 }

@@ -142,7 +142,7 @@ async fn first_write_is_not_repeated_after_another_client_has_deleted_the_value(
                 "initialize" => counter(client).initialize(1).await.map(drop),
                 "typed node" => {
                     let node = TypedNode::<u32>::new(client, "/counter")?;
-                    node.update(|value| *value += 1).await.map(drop)
+                    node.try_update(|_| Some(1)).await.map(drop)
                 }
                 _ => {
                     let config = Configuration::<u32>::start(client, "/counter")?;
