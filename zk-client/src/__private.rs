@@ -360,7 +360,7 @@ impl ClientExt for Client {
     fn clean_up_after_write(
         &self,
         loss_count: u64,
-        cleanup: impl Fn(Client) -> BoxFuture<'static, Result<(), Error>> + Send + Sync + 'static,
+        cleanup: impl Fn(Self) -> BoxFuture<'static, Result<(), Error>> + Send + Sync + 'static,
     ) {
         let cleanup = Cleanup {
             view: Box::new(self.view().clone().with_retries(RetryMode::Off)),

@@ -612,3 +612,16 @@ async fn add_fails_with_no_auth_if_its_commit_marker_is_denied() {
     assert!(error.is_no_auth(), "{error}");
     assert_eq!(ok(counter.get()).await, 7);
 }
+
+#[tokio::test(start_paused = true)]
+async fn update_fails_with_no_auth_if_no_new_commit_marker_can_be_written() {
+    let (_server, proxy, client) = simulate(TICK, SESSION).await;
+    ok(client.create("/a", 7_i64.to_be_bytes())).await;
+    proxy.latency(Duration::from_millis(5));
+    let view = client.with_acl([anyone(Perms::READ)]);
+    let counter = DistributedAtomicLong::new(&view, "/a").unwrap();
+    for error in [fails(counter.add(1)).await, fails(counter.set(1)).await] {
+        assert!(error.is_no_auth(), "{error}");
+    }
+    assert_eq!(ok(counter.get()).await, 7);
+}

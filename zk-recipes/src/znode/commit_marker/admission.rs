@@ -57,10 +57,13 @@ impl Admission {
         client: &Client,
         permits: u32,
     ) -> Option<SemaphorePermit<'_>> {
-        let permit = tokio::select! {
-            biased;
-            permit = self.permits.acquire_many(permits) => permit.ok()?,
-            () = self.stalled(client) => return None,
+        let permit = match self.permits.try_acquire_many(permits) {
+            Ok(permit) => permit,
+            Err(_) => tokio::select! {
+                biased;
+                permit = self.permits.acquire_many(permits) => permit.ok()?,
+                () = self.stalled(client) => return None,
+            },
         };
         self.idle_probes.store(0, Ordering::Relaxed);
         Some(permit)

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use zk_client::__private::with_outcome;
-use zk_client::{Client, CreateMode, Error, ErrorKind, Multi, Outcome};
+use zk_client::{Client, CreateMode, Error, ErrorCode, ErrorKind, Multi, Outcome};
 use zk_proto::{SessionId, ZPathBuf, Zxid};
 
 use super::CommitMarkers;
@@ -17,7 +17,7 @@ pub(super) type Build<'b> = &'b (dyn Fn(&mut Multi<'_>) + Sync);
 pub(super) enum Failure {
     /// Nothing was committed, and another marker may do.
     Retry,
-    /// Nothing was committed, because the marker could not be created.
+    /// Nothing was committed, because a new marker was refused.
     NoMarker(Error),
     Other(Error),
 }
@@ -30,6 +30,8 @@ pub(super) struct Lease<'m> {
     /// The marker's path in that view.
     path: ZPathBuf,
     marker: Marker,
+    /// Whether this call has to create the marker.
+    is_new: bool,
 }
 
 impl<'m> Lease<'m> {
@@ -39,6 +41,7 @@ impl<'m> Lease<'m> {
             markers,
             connection: ConnectionMonitor::new(&markers.client.with_session(session)),
             path: path.expect("the name comes from a valid path"),
+            is_new: marker.state.version().is_none(),
             marker,
         }
     }
@@ -53,7 +56,7 @@ impl<'m> Lease<'m> {
 
     /// Commits the transaction at most once, by the [rules](super::rules).
     pub(super) async fn commit(&mut self, build: Build<'_>) -> Result<(), Failure> {
-        let token = self.markers.pool.next_id().to_string();
+        let token = Bytes::from(self.markers.pool.next_id().to_string());
         let mut lost = None;
         let mut refusal = None;
         let mut step = self.marker.state.begin();
@@ -62,7 +65,7 @@ impl<'m> Lease<'m> {
                 Step::Send | Step::Abort => {
                     let written = match step {
                         Step::Send => self.write(build, &token).await,
-                        _ => self.write(&|_| {}, "").await,
+                        _ => self.write(&|_| {}, &Bytes::new()).await,
                     };
                     let event = self.event_for(&written);
                     match written {
@@ -80,7 +83,10 @@ impl<'m> Lease<'m> {
                         Event::Refused
                     }
                 },
-                Step::Check => self.check(&token).await.unwrap_or(Event::Unreadable),
+                Step::Check => self.check(&token).await.unwrap_or_else(|error| {
+                    tracing::debug!(%error, "failed to read a commit marker after a lost reply");
+                    Event::Unreadable
+                }),
                 Step::Finish(outcome) => break outcome,
             };
             step = self.marker.state.next(event, self.markers.parent_kind);
@@ -96,12 +102,11 @@ impl<'m> Lease<'m> {
     }
 
     /// Sends the operations from `build`, and a write of `data` to the marker.
-    async fn write(&self, build: Build<'_>, data: &str) -> Result<(), Error> {
+    async fn write(&self, build: Build<'_>, data: &Bytes) -> Result<(), Error> {
         let write = || async {
             let mut multi = self.client().multi();
             // The caller's operations go first, because they may create the marker's parent.
             build(&mut multi);
-            let data = Bytes::copy_from_slice(data.as_bytes());
             match self.marker.state.version() {
                 Some(version) => {
                     multi.set_data(&self.path, data).version(version);
@@ -115,7 +120,7 @@ impl<'m> Lease<'m> {
         self.connection.retry_on_read_only(write).await
     }
 
-    async fn check(&self, token: &str) -> Result<Event, Error> {
+    async fn check(&self, token: &Bytes) -> Result<Event, Error> {
         let client = self.client();
         // The lost request may have gone through another server, so this one may not have it.
         self.connection
@@ -150,11 +155,17 @@ impl<'m> Lease<'m> {
 
     /// Returns what the refusal of a write means to the call.
     fn classify(&self, error: Error) -> Failure {
-        let is_full = matches!(error.kind(), ErrorKind::TooManyEphemerals { .. });
-        match self.marker.state.version() {
-            Some(_) if self.is_about_marker(&error) => Failure::Retry,
-            None if self.is_about_marker(&error) || is_full => no_marker(error),
-            _ => error.into(),
+        let exists = self.marker.state.version().is_some();
+        let is_full = !exists && matches!(error.kind(), ErrorKind::TooManyEphemerals { .. });
+        if !self.is_about_marker(&error) && !is_full {
+            return error.into();
+        }
+        let was_changed = exists && (error.is_no_node() || error.is_bad_version());
+        // Whatever else refuses a new marker, such as an ACL or a quota, would refuse the next too.
+        if was_changed || !self.is_new {
+            Failure::Retry
+        } else {
+            no_marker(error)
         }
     }
 
@@ -168,8 +179,8 @@ impl<'m> Lease<'m> {
         Ok(())
     }
 
-    /// Like [`attach`](Self::attach), and returns the czxid of the marker's parent. It is read
-    /// again unless it is known to be `expected`.
+    /// Like [`attach`](Self::attach), and returns the czxid of the marker's parent, or `None` if
+    /// that is gone. The czxid is read only once, unless it differs from `expected`.
     pub(super) async fn fence(&mut self, expected: Option<Zxid>) -> Result<Option<Zxid>, Failure> {
         if self.marker.state.version().is_none() {
             self.marker.state.begin();
@@ -217,7 +228,7 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         // An expiry is permanent for the pinned request, but the next session has new markers.
         let is_expired = matches!(error.kind(), ErrorKind::SessionExpired);
-        let is_read_only = error.code() == Some(zk_client::ErrorCode::NOT_READ_ONLY);
+        let is_read_only = error.code() == Some(ErrorCode::NOT_READ_ONLY);
         if error.is_transient() || is_expired || is_read_only {
             Self::Retry
         } else {
