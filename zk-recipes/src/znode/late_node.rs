@@ -12,7 +12,7 @@ use zk_proto::{ZPath, ZPathBuf};
 /// can no longer commit. `loss_count` is the client's count from before that write.
 ///
 /// The first name must be unique to that write, and no longer in use. The nodes are deleted in one
-/// transaction, so the others are safe if they belong to somebody else.
+/// transaction, so the others are safe if they belong to a later claim.
 pub(crate) fn delete_late_nodes(client: &Client, loss_count: u64, nodes: Vec<(ZPathBuf, i32)>) {
     let nodes = Arc::<[_]>::from(nodes);
     client.clean_up_after_write(loss_count, move |client| {

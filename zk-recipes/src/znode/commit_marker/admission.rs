@@ -17,8 +17,8 @@ const MAX_TRANSACTIONS: u32 = 1_000;
 /// they share with locks.
 const EPHEMERAL_LIMIT_DIVISOR: usize = 4;
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// How many probes in a row the server must answer, with no transaction starting, before the
-/// waiting ones exceed [`MAX_TRANSACTIONS`].
+/// How many probes in a row must get a reply, with no transaction starting, before the waiting
+/// transactions exceed [`MAX_TRANSACTIONS`].
 const STALL_PROBES: u32 = 5;
 
 /// Returns how many permits a transaction needs if the path of its marker has `path_bytes`.
@@ -31,7 +31,7 @@ pub(super) fn permits_for(client: &Client, path_bytes: usize) -> u32 {
 #[derive(Debug)]
 pub(super) struct Admission {
     permits: Semaphore,
-    /// The number of probes that were answered since the last admission.
+    /// The number of probes that have had a reply since the last admission.
     idle_probes: AtomicU32,
     /// The waiting transactions own this channel, and the task that probes for them closes it.
     stall: Mutex<Weak<watch::Sender<()>>>,
@@ -100,8 +100,8 @@ impl Admission {
         stall
     }
 
-    /// Replies arrive in order, so an answered probe shows that no earlier request is still waiting
-    /// for the server. An outage therefore never counts as a stall.
+    /// Replies arrive in order, so the reply to a probe shows that no earlier request is still
+    /// waiting for the server. An outage therefore never counts as a stall.
     async fn probe_until_stalled(self: Arc<Self>, client: Client) {
         let mut connection = ConnectionMonitor::new(&client);
         while !self.is_stalled() {
@@ -110,8 +110,8 @@ impl Admission {
             };
             connection.mark_seen();
             tokio::time::sleep(PROBE_INTERVAL).await;
-            let is_answered = client.sync("/").await.is_ok();
-            if is_answered && connection.has_stayed_connected(session) {
+            let has_reply = client.sync("/").await.is_ok();
+            if has_reply && connection.has_stayed_connected(session) {
                 self.idle_probes.fetch_add(1, Ordering::Relaxed);
             } else {
                 self.idle_probes.store(0, Ordering::Relaxed);

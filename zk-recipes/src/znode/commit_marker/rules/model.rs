@@ -264,7 +264,7 @@ impl World {
         next
     }
 
-    /// Returns the worlds that one more fault leads to.
+    /// Returns the worlds that follow from a single fault.
     fn faults(&self, config: Config) -> Vec<Self> {
         let mut next = Vec::new();
         let mut add = |may_hide_outcome: bool, fault: &dyn Fn(&mut Self)| {
@@ -323,7 +323,7 @@ impl World {
         next
     }
 
-    /// Returns whether every create of the marker has been answered.
+    /// Returns whether every create of the marker has had a reply.
     fn is_settled(&self, id: MarkerId) -> bool {
         let mut in_use = self
             .call
