@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::io::{self, Write};
 
-use zk_client::{ErrorCode, ErrorKind, OpCode};
+use zk_client::{ErrorCode, ErrorKind, OpCode, Outcome};
 
 /// The command failed.
 pub(crate) const EXIT_FAILURE: u8 = 1;
@@ -243,7 +243,11 @@ impl From<io::Error> for Failure {
 impl From<zk_client::Error> for Failure {
     fn from(error: zk_client::Error) -> Self {
         if let ErrorKind::Unreachable(tried) = error.kind() {
-            return Self::unreachable(tried);
+            let failure = Self::unreachable(tried);
+            return match error.outcome() {
+                Outcome::Unknown => failure.with_note("the change may have been applied"),
+                _ => failure,
+            };
         }
         if let ErrorKind::BadPath(reason) = error.kind() {
             // Drop the byte offset, which adds little when the message already quotes the path.
@@ -291,6 +295,13 @@ impl From<zk_recipes::Error> for Failure {
             return Self::with_status(EXIT_NOT_ACQUIRED, message);
         }
         match error.client_error() {
+            // Only the recipe knows the path of a lost transaction, and what to do next.
+            Some(lost)
+                if matches!(lost.kind(), ErrorKind::ConnectionLost)
+                    && error.outcome() == Outcome::Unknown =>
+            {
+                Self::new(error)
+            }
             Some(client_error) => client_error.clone().into(),
             None => Self::new(error),
         }

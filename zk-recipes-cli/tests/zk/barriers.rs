@@ -1,9 +1,9 @@
 //! Tests for `zk barrier` and `zk double-barrier`.
 
 use testkit::curator::{Curator, Recipe};
-use testkit::proxy::Proxy;
-use testkit::wait::{WAIT_TIMEOUT, wait_until};
-use zk_client::CreateMode;
+use testkit::proxy::{Proxy, RequestFate};
+use testkit::wait::{WAIT_TIMEOUT, wait_until, with_timeout};
+use zk_client::{CreateMode, OpCode};
 
 use crate::support::{
     Fixture, Process, assert_contains, assert_starts_with, with_script, words, zk,
@@ -134,6 +134,22 @@ async fn double_barrier_member_that_times_out_in_outage_may_have_been_counted() 
     member
         .wait_for_exit()
         .assert_error(76, "rerun all members on a new path");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits for real timeouts"]
+async fn barrier_set_whose_reply_is_lost_in_outage_may_have_been_applied() {
+    let fixture = Fixture::start();
+    fixture.run_ok("create /a-commits");
+    let proxy = Proxy::start(fixture.addr);
+    proxy.disconnect_at_request(OpCode::MULTI, 1, RequestFate::Delivered);
+    let args = words("barrier /a set");
+    let refuse = proxy.before_request(OpCode::MULTI, 1, async { proxy.refuse(true) });
+    let run = async { Process::spawn(zk(proxy.addr(), &args)) };
+    let ((), process) = tokio::join!(biased; with_timeout(refuse), run);
+    let output = process.wait_for_exit();
+    output.assert_error(69, "the change may have been applied");
+    assert_contains(&fixture.run_ok("explain /a -o json"), r#""exists":true"#);
 }
 
 #[test]

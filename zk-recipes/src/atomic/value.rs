@@ -31,6 +31,9 @@ const CONFLICTS_BEFORE_LOCK: u32 = 3;
 /// Without this timeout, a client that holds the lock for unrelated work could block all updates.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
+const UNKNOWN_CREATE_HINT: &str = "the write was to create the value, and was not sent again \
+    because another client may have deleted the value since; read it before you retry";
+
 /// A byte string shared between clients, with atomic read-modify-write updates.
 ///
 /// Uses the same node format as Curator's `DistributedAtomicValue`.
@@ -376,6 +379,9 @@ impl DistributedAtomicValue {
                     return Ok(false);
                 }
                 Err(error) if error.is_no_node() => flag.clear(),
+                Err(error) if error.outcome() == Outcome::Unknown => {
+                    return Err(Error::from_write(path, error).with_hint(UNKNOWN_CREATE_HINT));
+                }
                 created => return created.map_err(|error| Error::from_write(path, error)),
             }
             let created = self.create_parent().await;

@@ -17,6 +17,11 @@ use crate::znode::commit_marker::CommitMarkers;
 use crate::znode::keeper::may_be_used_container;
 use crate::znode::{is_unreadable, validate_path};
 
+const CONTAINER_HINT: &str = "it is empty and has had children, so the server may delete it; \
+    choose a path that is not above other nodes";
+const UNKNOWN_SET_HINT: &str = "no commit marker shows whether the barrier was set; set it again \
+    only if no other client can have removed it";
+
 /// A barrier that blocks clients for as long as its node exists.
 ///
 /// It uses the same node as Curator's `DistributedBarrier`.
@@ -71,9 +76,9 @@ impl DistributedBarrier {
     /// Sets the barrier, so that calls to [`wait`](Self::wait) block. Succeeds if it is already
     /// set.
     ///
-    /// The call takes effect at most once, so a barrier that another client removes stays removed.
+    /// The call creates the barrier at most once, so it does not undo a removal of its own barrier.
     /// To resolve a lost reply, it writes an ephemeral *commit marker* in the container
-    /// `<path>-commits`. A client that may not create a node there does without.
+    /// `<path>-commits`. If an ACL denies that, it does without.
     ///
     /// # Errors
     ///
@@ -112,7 +117,7 @@ impl DistributedBarrier {
                 if is_current && matches!(self.is_set(&client).await, Ok(true)) {
                     return Ok(());
                 }
-                return Err(Error::from_write(self.path(), error));
+                return Err(Error::from_write(self.path(), error).with_hint(UNKNOWN_SET_HINT));
             } else if error.is_no_node() {
                 // The container and the barrier have the same parent.
                 markers.create_container(&client).await.map_err(not_set)?;
@@ -129,7 +134,7 @@ impl DistributedBarrier {
         match client.get_data(self.path()).send().await {
             Ok(node) if may_be_used_container(&node) => {
                 let kind = ErrorKind::NodeKindConflict { ephemeral: false };
-                Err(Error::new(self.path.as_str(), kind))
+                Err(Error::new(self.path.as_str(), kind).with_hint(CONTAINER_HINT))
             }
             Err(error) if error.is_no_node() => Ok(false),
             Err(error) if !is_unreadable(&error) => Err(Error::from_client(self.path(), error)),

@@ -576,10 +576,13 @@ impl fmt::Display for Error {
                 } else {
                     "a persistent"
                 };
+                let hint = self
+                    .hint
+                    .unwrap_or("delete the node, or choose another path");
                 write!(
                     f,
                     "{path}: the path is occupied by {kind} node that does not belong to this \
-                     recipe; delete the node, or choose another path"
+                     recipe; {hint}"
                 )
             }
             #[cfg(feature = "discovery")]

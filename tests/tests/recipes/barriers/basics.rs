@@ -24,7 +24,9 @@ async fn set_refuses_the_container_of_another_recipe() {
     let mutex = InterProcessMutex::new(&client, format!("{}/lock", fixture.path)).unwrap();
     let _guard = ok(mutex.acquire()).await;
     let barrier = DistributedBarrier::new(&client, &fixture.path).unwrap();
-    assert_kind!(fails(barrier.set()).await, NodeKindConflict { .. });
+    let error = fails(barrier.set()).await;
+    assert_kind!(error, NodeKindConflict { .. });
+    assert!(!error.to_string().contains("delete the node"), "{error}");
 }
 
 #[tokio::test]
