@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use zk_proto::session::SessionPassword;
 use zk_proto::{OpCode, SessionId, ZPath, ZPathBuf, Zxid};
 
-use crate::background_delete::queue::{Cleanup, Job};
+use crate::background_delete::queue::Job;
 pub use crate::builder::open_address;
 #[cfg(feature = "config")]
 pub use crate::config::parse_duration;
@@ -34,6 +34,9 @@ use crate::{BackgroundError, Client, Error, ErrorKind, EventKind, Host, Outcome,
 
 /// State that recipes share through a client: at most one value of each type.
 pub(crate) type Extensions = Mutex<BTreeMap<TypeId, Arc<dyn Any + Send + Sync>>>;
+
+/// One attempt of a [cleanup](ClientExt::clean_up).
+pub type CleanupFuture = BoxFuture<'static, Result<(), Error>>;
 
 /// Creates a [`Gap`](EventKind::Gap) event for `path`.
 pub fn gap_event(path: ZPathBuf) -> WatchedEvent {
@@ -135,19 +138,17 @@ pub trait ClientExt {
     /// Returns how many times the client has lost writes with a connection.
     fn loss_count(&self) -> u64;
 
-    /// Runs `cleanup` in the background, once an unanswered write can no longer commit.
-    /// `loss_count` is the [count](Self::loss_count) from before that write was sent.
-    ///
-    /// If the count is unchanged, `cleanup` runs at once. It must send a request, which the server
-    /// handles after the write. If the count has changed by the time of its reply, it runs after
-    /// the session timeout or 30 seconds, whichever is longer.
+    /// Runs `cleanup` in the background, once the client is connected.
     ///
     /// `cleanup` gets this view without retries, and is called again after a failure. It must not
     /// own a `Client`. Nothing waits for it, so the nodes that it deletes should be ephemeral.
-    fn clean_up_after_write(
+    fn clean_up(&self, cleanup: impl Fn(Client) -> CleanupFuture + Send + Sync + 'static);
+
+    /// Like [`clean_up`](Self::clean_up), but first waits until a lost write can no longer commit.
+    /// That takes the session timeout or 30 seconds, whichever is longer.
+    fn clean_up_after_late_writes(
         &self,
-        loss_count: u64,
-        cleanup: impl Fn(Client) -> BoxFuture<'static, Result<(), Error>> + Send + Sync + 'static,
+        cleanup: impl Fn(Client) -> CleanupFuture + Send + Sync + 'static,
     );
 
     /// Waits until the server has accepted or refused the pending background deletes of uniquely
@@ -357,19 +358,16 @@ impl ClientExt for Client {
         Self::loss_count(self)
     }
 
-    fn clean_up_after_write(
+    fn clean_up(&self, cleanup: impl Fn(Self) -> CleanupFuture + Send + Sync + 'static) {
+        self.delete_queue()
+            .push(Job::clean_up(self, Arc::new(cleanup)));
+    }
+
+    fn clean_up_after_late_writes(
         &self,
-        loss_count: u64,
-        cleanup: impl Fn(Self) -> BoxFuture<'static, Result<(), Error>> + Send + Sync + 'static,
+        cleanup: impl Fn(Self) -> CleanupFuture + Send + Sync + 'static,
     ) {
-        let cleanup = Cleanup {
-            view: Box::new(self.view().clone().with_retries(RetryMode::Off)),
-            run: Arc::new(cleanup),
-        };
-        self.delete_queue().push(Job::CleanUpAfterWrite {
-            loss_count,
-            cleanup,
-        });
+        self.run_after_late_writes(Job::clean_up(self, Arc::new(cleanup)));
     }
 
     async fn flush_background_deletes(&self, parent: ZPath<'_>) {

@@ -12,10 +12,12 @@ use tokio::sync::{mpsc, watch};
 use uuid::Uuid;
 use zk_proto::{ErrorCode, SessionId};
 
+use crate::__private::CleanupFuture;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind};
+use crate::ops::ANY_VERSION;
 use crate::ops::delete::NodeIdentity;
-use crate::ops::{ANY_VERSION, BoxFuture};
+use crate::retry::RetryMode;
 use crate::view::View;
 
 /// A delete operation for the background worker to run.
@@ -63,10 +65,8 @@ pub(crate) enum Job {
         /// The UUID in the node's protection prefix. No other create uses it.
         id: Uuid,
     },
-    /// Runs a recipe's cleanup, or delays it if requests have been lost since `loss_count`.
-    CleanUpAfterWrite { loss_count: u64, cleanup: Cleanup },
-    /// Runs a recipe's cleanup after that delay.
-    CleanUpLate(Cleanup),
+    /// Runs a recipe's cleanup.
+    CleanUp(Cleanup),
     /// Creates and deletes a uniquely named node in one transaction. The server never deletes a
     /// container that has not had a child.
     TouchContainer(String),
@@ -76,11 +76,11 @@ pub(crate) enum Job {
 #[derive(Clone)]
 pub(crate) struct Cleanup {
     /// The view that `run` gets. A `Client` would keep the session open.
-    pub(crate) view: Box<View>,
-    pub(crate) run: Arc<CleanupFn>,
+    pub(super) view: Box<View>,
+    pub(super) run: Arc<CleanupFn>,
 }
 
-type CleanupFn = dyn Fn(Client) -> BoxFuture<'static, Result<(), Error>> + Send + Sync;
+type CleanupFn = dyn Fn(Client) -> CleanupFuture + Send + Sync;
 
 impl fmt::Debug for Cleanup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -109,6 +109,12 @@ impl Job {
         }
     }
 
+    /// Creates a job that calls `run` with the view of `client`.
+    pub(crate) fn clean_up(client: &Client, run: Arc<CleanupFn>) -> Self {
+        let view = Box::new(client.view().clone().with_retries(RetryMode::Off));
+        Self::CleanUp(Cleanup { view, run })
+    }
+
     /// Returns whether the job deletes a node that this client created, and that may block others.
     pub(super) fn deletes_own_node(&self) -> bool {
         match self {
@@ -116,8 +122,7 @@ impl Job {
                 pinned_session: Some(_),
                 ..
             }
-            | Self::CleanUpAfterWrite { .. }
-            | Self::CleanUpLate(_) => true,
+            | Self::CleanUp(_) => true,
             _ => self.parent_of_own_node().is_some(),
         }
     }

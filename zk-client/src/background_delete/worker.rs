@@ -220,19 +220,10 @@ async fn attempt(client: &Client, job: &Job) -> Result<(), Error> {
             }
             Ok(())
         }
-        Job::CleanUpAfterWrite {
-            loss_count,
-            cleanup,
-        } => {
-            if client.loss_count() == *loss_count {
-                run_cleanup(client, cleanup).await?;
-            }
-            if client.loss_count() != *loss_count {
-                client.run_after_late_writes(Job::CleanUpLate(cleanup.clone()));
-            }
-            Ok(())
+        Job::CleanUp(Cleanup { view, run }) => {
+            let result = run(client.with_view(View::clone(view))).await;
+            ignore_pinned_expiry(result, view.pinned_session.is_some())
         }
-        Job::CleanUpLate(cleanup) => run_cleanup(client, cleanup).await,
         Job::TouchContainer(child) => {
             let mut multi = client.multi();
             multi.create(child, "");
@@ -244,11 +235,6 @@ async fn attempt(client: &Client, job: &Job) -> Result<(), Error> {
             }
         }
     }
-}
-
-async fn run_cleanup(client: &Client, cleanup: &Cleanup) -> Result<(), Error> {
-    let result = (cleanup.run)(client.with_view(View::clone(&cleanup.view))).await;
-    ignore_pinned_expiry(result, cleanup.view.pinned_session.is_some())
 }
 
 /// Deletes the session's ephemeral children of `parent` that have the protection UUID `id`, and

@@ -105,10 +105,17 @@ impl DistributedBarrier {
         let markers = CommitMarkers::in_container(client.clone(), container);
         let not_set = |error| Error::from_client(self.path(), error).with_outcome(Outcome::NotDone);
         loop {
-            let create = markers.commit(|multi| {
-                multi.create(self.path(), client.default_data());
-            });
-            let Err(error) = create.await else {
+            let created = if self.path().is_root() {
+                // The root of a namespace has no sibling that could hold a marker.
+                let create = client.create(self.path(), client.default_data());
+                create.with_container_parents().send().await.map(drop)
+            } else {
+                let create = markers.commit(|multi| {
+                    multi.create(self.path(), client.default_data());
+                });
+                create.await
+            };
+            let Err(error) = created else {
                 return Ok(());
             };
             if error.outcome() == Outcome::Unknown {
@@ -118,7 +125,7 @@ impl DistributedBarrier {
                     return Ok(());
                 }
                 return Err(Error::from_write(self.path(), error).with_hint(UNKNOWN_SET_HINT));
-            } else if error.is_no_node() {
+            } else if error.is_no_node() && !self.path().is_root() {
                 // The container and the barrier have the same parent.
                 markers.create_container(&client).await.map_err(not_set)?;
             } else if !error.is_node_exists() {

@@ -206,7 +206,6 @@ impl Claimer {
                 version: 0,
                 is_created: false,
             };
-            let loss_count = client.loss_count();
             let sent = commit_once(client, write, proof).await;
             let is_unanswered = match &sent {
                 Ok(sent) => matches!(sent, Sent::Lost(_)),
@@ -214,7 +213,7 @@ impl Claimer {
             };
             if is_unanswered {
                 for nodes in &mut *nodes {
-                    nodes.replace_token(client, loss_count);
+                    nodes.replace_token(client);
                 }
             }
             let failed = match sent {

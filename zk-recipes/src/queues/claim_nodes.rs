@@ -62,17 +62,17 @@ impl ClaimNodes {
         }
     }
 
-    /// Gives up the claim of an unanswered transaction, which was sent after `loss_count` losses.
+    /// Gives up the claim of a transaction that got no reply.
     ///
     /// It may still commit. Nothing uses its token any more, so its nodes can be deleted later.
-    pub(super) fn replace_token(&mut self, client: &Client, loss_count: u64) {
+    pub(super) fn replace_token(&mut self, client: &Client) {
         let token = std::mem::replace(&mut self.token, new_token(&self.owner));
         let nodes = vec![
             (token, ANY_VERSION),
             (self.owner.clone(), ANY_VERSION),
             (self.claim.clone(), CLAIM_VERSION),
         ];
-        delete_late_nodes(client, loss_count, nodes);
+        delete_late_nodes(client, nodes);
     }
 
     /// Adds operations to `multi` that create the claim's nodes, replacing the `stale` ones.

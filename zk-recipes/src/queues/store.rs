@@ -229,7 +229,7 @@ impl ItemStore {
             return Ok(());
         }
         loop {
-            let put = self.commit_markers.commit(|multi| {
+            let put = self.commit_markers.commit_at_once(|multi| {
                 written.set();
                 for (name, data) in nodes {
                     let path = child_path(parent.as_path(), name);
@@ -339,7 +339,7 @@ impl ItemStore {
             .expect("the name comes from a valid path");
         let mut proof = claim.as_path();
         loop {
-            let commit = self.commit_markers.commit(|multi| {
+            let commit = self.commit_markers.commit_at_once(|multi| {
                 multi.create(proof, "").mode(CreateMode::Ephemeral);
                 multi.delete(&item_path);
                 multi.delete(proof);

@@ -34,7 +34,7 @@ pub(super) async fn take_item(
     let mut session = store.client.session_id();
     loop {
         let is_checked = || connection.has_stayed_connected(session);
-        let taken = store.commit_markers.commit(|multi| {
+        let taken = store.commit_markers.commit_at_once(|multi| {
             let version = if is_checked() {
                 stat.version
             } else {

@@ -8,14 +8,16 @@ use zk_client::__private::ClientExt as _;
 use zk_client::{Client, Error};
 use zk_proto::{ZPath, ZPathBuf};
 
-/// Deletes `nodes`, which are paths and versions, once the unanswered write that was to create them
-/// can no longer commit. `loss_count` is the client's count from before that write.
+use super::ANY_VERSION;
+
+/// Deletes `nodes`, which are paths and versions, once the lost write that was to create them can
+/// no longer commit.
 ///
 /// The first name must be unique to that write, and no longer in use. The nodes are deleted in one
 /// transaction, so the others are safe if they belong to a later claim.
-pub(crate) fn delete_late_nodes(client: &Client, loss_count: u64, nodes: Vec<(ZPathBuf, i32)>) {
+pub(crate) fn delete_late_nodes(client: &Client, nodes: Vec<(ZPathBuf, i32)>) {
     let nodes = Arc::<[_]>::from(nodes);
-    client.clean_up_after_write(loss_count, move |client| {
+    client.clean_up_after_late_writes(move |client| {
         let nodes = Arc::clone(&nodes);
         Box::pin(async move {
             let mut multi = client.multi();
@@ -23,11 +25,25 @@ pub(crate) fn delete_late_nodes(client: &Client, loss_count: u64, nodes: Vec<(ZP
                 multi.delete(path).version(*version);
             }
             match multi.commit().await.map_err(Error::from) {
-                Ok(_) if client.loss_count() != loss_count => {
-                    log_late_node(&client, nodes[0].0.as_path())
-                }
-                Err(error) if !error.is_no_node() && !error.is_bad_version() => return Err(error),
-                _ => {}
+                Ok(_) => log_late_node(&client, nodes[0].0.as_path()),
+                Err(error) if error.is_no_node() || error.is_bad_version() => {}
+                Err(error) => return Err(error),
+            }
+            Ok(())
+        })
+    });
+}
+
+/// Like [`delete_late_nodes`], for a create that may still be in flight. It can commit late only if
+/// the client's loss count has changed from `loss_count` by the time that it ends.
+pub(crate) fn delete_late_node_if_lost(client: &Client, loss_count: u64, path: ZPathBuf) {
+    client.clean_up(move |client| {
+        let path = path.clone();
+        Box::pin(async move {
+            // Replies arrive in order.
+            client.sync(&path).await?;
+            if client.loss_count() != loss_count {
+                delete_late_nodes(&client, vec![(path, ANY_VERSION)]);
             }
             Ok(())
         })

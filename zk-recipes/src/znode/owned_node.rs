@@ -9,7 +9,7 @@ use zk_client::__private::protected::random_id;
 use zk_client::{Client, Error};
 use zk_proto::{CreateMode, SessionId, Stat, ZPath, ZPathBuf};
 
-use super::late_node::delete_late_nodes;
+use super::late_node::delete_late_node_if_lost;
 use super::{ANY_VERSION, child_path};
 use crate::session::{AttemptError, ConnectionMonitor, ConnectionState};
 
@@ -221,8 +221,7 @@ impl Drop for OwnedNode {
     fn drop(&mut self) {
         self.delete_in_background();
         if let Some(loss_count) = self.unanswered_create {
-            let node = (self.path.clone(), ANY_VERSION);
-            delete_late_nodes(&self.client, loss_count, vec![node]);
+            delete_late_node_if_lost(&self.client, loss_count, self.path.clone());
         }
     }
 }

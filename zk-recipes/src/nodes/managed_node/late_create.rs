@@ -87,10 +87,9 @@ impl Drop for LateCreates {
             return;
         };
         let client = self.client.with_session(first.session);
-        let loss_count = first.loss_count;
         let path = self.path.clone();
         let creates = Arc::<[_]>::from(std::mem::take(&mut self.unanswered));
-        client.clean_up_after_write(loss_count, move |client| {
+        client.clean_up_after_late_writes(move |client| {
             Box::pin(delete_late_node(client, path.clone(), Arc::clone(&creates)))
         });
     }

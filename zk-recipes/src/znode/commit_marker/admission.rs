@@ -8,14 +8,12 @@ use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use zk_client::__private::ClientExt as _;
 use zk_client::Client;
 
+use super::ephemeral_budget;
 use crate::session::ConnectionMonitor;
 use crate::sync::Mutex;
 
 /// The number of concurrent transactions beyond which further ones wait.
 const MAX_TRANSACTIONS: u32 = 1_000;
-/// Markers in use take up at most one part in this many of the limit on ephemeral nodes, which
-/// they share with locks.
-const EPHEMERAL_LIMIT_DIVISOR: usize = 4;
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// How many probes in a row must get a reply, with no transaction starting, before the waiting
 /// transactions exceed [`MAX_TRANSACTIONS`].
@@ -23,7 +21,7 @@ const STALL_PROBES: u32 = 5;
 
 /// Returns how many permits a transaction needs if the path of its marker has `path_bytes`.
 pub(super) fn permits_for(client: &Client, path_bytes: usize) -> u32 {
-    let budget = client.max_ephemeral_bytes() / EPHEMERAL_LIMIT_DIVISOR;
+    let budget = ephemeral_budget(client);
     let permits = (path_bytes * MAX_TRANSACTIONS as usize).div_ceil(budget.max(1));
     permits.try_into().unwrap_or(u32::MAX).min(MAX_TRANSACTIONS)
 }

@@ -3,11 +3,11 @@
 use bytes::Bytes;
 use zk_client::__private::with_outcome;
 use zk_client::{Client, CreateMode, Error, ErrorCode, ErrorKind, Multi, Outcome};
-use zk_proto::{SessionId, ZPathBuf, Zxid};
+use zk_proto::{ZPathBuf, Zxid};
 
 use super::CommitMarkers;
-use super::pool::Marker;
-use super::rules::{Event, Step};
+use super::marker::Marker;
+use super::rules::{Event, Parent, Step};
 use crate::session::ConnectionMonitor;
 
 /// Adds a caller's operations to a transaction.
@@ -35,11 +35,11 @@ pub(super) struct Lease<'m> {
 }
 
 impl<'m> Lease<'m> {
-    pub(super) fn new(markers: &'m CommitMarkers, marker: Marker, session: SessionId) -> Self {
+    pub(super) fn new(markers: &'m CommitMarkers, marker: Marker) -> Self {
         let path = markers.parent.join(marker.name());
         Self {
             markers,
-            connection: ConnectionMonitor::new(&markers.client.with_session(session)),
+            connection: ConnectionMonitor::new(&markers.client.with_session(marker.session)),
             path: path.expect("the name comes from a valid path"),
             is_new: marker.state.version().is_none(),
             marker,
@@ -201,6 +201,10 @@ impl<'m> Lease<'m> {
 
     async fn create(&self) -> Result<Zxid, Error> {
         let create = self.client().create(&self.path, "");
+        let create = match self.markers.parent_kind {
+            Parent::Container => create.with_container_parents(),
+            Parent::Recipe => create,
+        };
         let created = create.mode(CreateMode::Ephemeral).send().await?;
         Ok(created.stat.czxid)
     }

@@ -7,11 +7,13 @@
 //! |---|---|---|
 //! | `rules` | Decides what a call does after each reply | no |
 //! | `lease` | Sends the requests of a call | yes |
-//! | `pool` | Keeps idle markers, and deletes the others | yes |
+//! | `marker` | Deletes a marker that is dropped | yes |
+//! | `pool` | Keeps idle markers | yes |
 //! | `admission` | Limits the number of markers in use | yes |
 
 mod admission;
 mod lease;
+mod marker;
 mod pool;
 mod rules;
 
@@ -26,7 +28,8 @@ use zk_proto::{ZPathBuf, Zxid};
 
 use self::admission::{Admission, permits_for};
 use self::lease::{Build, Failure, Lease};
-use self::pool::{Marker, Pool};
+use self::marker::{DeleteBacklog, Marker};
+use self::pool::Pool;
 use self::rules::Parent;
 use super::commit_proof::commit_unmarked;
 use super::create_missing;
@@ -41,13 +44,23 @@ pub(crate) fn is_commit_marker(name: &str) -> bool {
     id.is_some_and(|id| id.is_ok())
 }
 
-/// What a transaction needs of its marker's parent.
+/// Returns the part of the limit on ephemeral nodes that the markers in use may take up. As much
+/// again is for those that await deletion, and the rest is left for locks.
+fn ephemeral_budget(client: &Client) -> usize {
+    client.max_ephemeral_bytes() / 4
+}
+
+/// What a transaction needs of its marker.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Requirement {
-    /// The transaction creates the parent.
-    Absent,
-    Exists,
-    Czxid(Zxid),
+    /// The transaction creates the marker if no idle one exists.
+    Any,
+    /// The transaction creates the marker and its parent.
+    New,
+    /// The marker exists before the transaction is sent.
+    Attached,
+    /// Like `Attached`, and the marker's parent has this czxid.
+    Fenced(Zxid),
 }
 
 /// Commits transactions together with a write to a marker under one parent.
@@ -62,6 +75,7 @@ pub(crate) struct CommitMarkers {
     server_parent: ZPathBuf,
     parent_kind: Parent,
     pool: Arc<Pool>,
+    backlog: Arc<DeleteBacklog>,
     admission: Arc<Admission>,
     /// The number of permits that each transaction takes from `admission`.
     permits: u32,
@@ -90,6 +104,7 @@ impl CommitMarkers {
         let pool = client.extension::<Pool>();
         Self {
             id: pool.next_id(),
+            backlog: client.extension(),
             admission: client.extension(),
             permits: permits_for(&client, path_bytes),
             client,
@@ -114,7 +129,19 @@ impl CommitMarkers {
     ///
     /// If the future is dropped, the transaction may or may not commit.
     pub(crate) async fn commit(&self, build: impl Fn(&mut Multi<'_>) + Sync) -> Result<(), Error> {
-        self.run(Requirement::Exists, &build).await.map(drop)
+        self.run(Requirement::Attached, &build).await.map(drop)
+    }
+
+    /// Like [`commit`](Self::commit), but saves a round trip if there is no idle marker, by creating
+    /// one in the transaction itself.
+    ///
+    /// If that reply is lost and another client deletes the marker, the transaction can be applied
+    /// twice. So the markers must be [in a container](Self::in_container).
+    pub(crate) async fn commit_at_once(
+        &self,
+        build: impl Fn(&mut Multi<'_>) + Sync,
+    ) -> Result<(), Error> {
+        self.run(Requirement::Any, &build).await.map(drop)
     }
 
     /// Like [`commit`](Self::commit), but returns `false` without committing unless the markers'
@@ -130,7 +157,7 @@ impl CommitMarkers {
         parent_czxid: Option<Zxid>,
         build: impl Fn(&mut Multi<'_>) + Sync,
     ) -> Result<bool, Error> {
-        let requirement = parent_czxid.map_or(Requirement::Absent, Requirement::Czxid);
+        let requirement = parent_czxid.map_or(Requirement::New, Requirement::Fenced);
         self.run(requirement, &build).await
     }
 
@@ -139,7 +166,7 @@ impl CommitMarkers {
     pub(crate) async fn prepare(&self) {
         let _permit = self.admission.admit(&self.client, self.permits).await;
         // After a failure, the commit tries again and reports the error.
-        if let Ok(mut lease) = self.lease(Requirement::Exists).await {
+        if let Ok(mut lease) = self.lease(Requirement::Attached).await {
             drop(lease.fence(None).await);
             lease.release();
         }
@@ -175,16 +202,14 @@ impl CommitMarkers {
         build: Build<'_>,
     ) -> Result<bool, Failure> {
         match requirement {
-            Requirement::Czxid(czxid) => match lease.fence(Some(czxid)).await {
+            Requirement::Fenced(czxid) => match lease.fence(Some(czxid)).await {
                 Ok(found) if found == Some(czxid) => {}
                 Ok(_) => return Ok(false),
                 Err(Failure::NoMarker(error)) if error.is_no_node() => return Ok(false),
                 Err(failure) => return Err(failure),
             },
-            // If the transaction created its marker, a late attempt could commit as soon as another
-            // client had deleted that.
-            Requirement::Exists if self.parent_kind == Parent::Recipe => lease.attach().await?,
-            Requirement::Exists | Requirement::Absent => {}
+            Requirement::Attached => lease.attach().await?,
+            Requirement::Any | Requirement::New => {}
         }
         lease.commit(build).await?;
         Ok(true)
@@ -193,23 +218,30 @@ impl CommitMarkers {
     /// Waits for a session, and takes an idle marker or a new one.
     async fn lease(&self, requirement: Requirement) -> Result<Lease<'_>, Error> {
         let mut connection = ConnectionMonitor::new(&self.client);
-        let session = loop {
-            if let Some(session) = connection.wait_connected().await.session() {
-                break session;
-            }
-            // The client has stopped, so this fails with an error that explains why.
-            commit_unmarked(&self.client, |multi| {
-                multi.check(&self.parent);
-            })
-            .await?;
-        };
         let parent = self.server_parent.as_path();
-        let idle = match requirement {
-            Requirement::Absent => None,
-            Requirement::Exists | Requirement::Czxid(_) => self.pool.take(parent, session),
-        };
-        let marker = idle.unwrap_or_else(|| Marker::new(&self.client, parent, session));
-        Ok(Lease::new(self, marker, session))
+        loop {
+            let Some(session) = connection.wait_connected().await.session() else {
+                // The client has stopped, so this fails with an error that explains why.
+                commit_unmarked(&self.client, |multi| {
+                    multi.check(&self.parent);
+                })
+                .await?;
+                continue;
+            };
+            if requirement != Requirement::New
+                && let Some(marker) = self.pool.take(parent, session)
+            {
+                return Ok(Lease::new(self, marker));
+            }
+            if self.backlog.has_room(&self.client) {
+                return Ok(Lease::new(self, Marker::new(&self.client, parent, session)));
+            }
+            tokio::select! {
+                biased;
+                () = self.backlog.wait_for_room(&self.client) => {}
+                _ = connection.changed() => {}
+            }
+        }
     }
 
     /// A full session is no reason to fail, because the transaction may be putting back the only

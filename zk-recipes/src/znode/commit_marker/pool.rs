@@ -7,12 +7,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use zk_client::__private::ClientExt as _;
-use zk_client::__private::protected::random_id;
-use zk_client::Client;
-use zk_proto::{SessionId, ZPath, ZPathBuf, Zxid};
+use zk_proto::{SessionId, ZPath};
 
-use super::MARKER_PREFIX;
-use super::rules::{Cleanup, MarkerState};
+use super::marker::Marker;
 use crate::sync::Mutex;
 
 /// The number of idle markers that a client keeps indefinitely.
@@ -20,64 +17,6 @@ const MAX_IDLE_MARKERS: usize = 128;
 /// How long further ones are kept, so that a burst does not create and delete one for each
 /// transaction.
 const SURPLUS_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// A marker node, which is deleted on drop.
-#[derive(Debug)]
-pub(super) struct Marker {
-    /// A view without a namespace, because views with different namespaces share the pool.
-    client: Client,
-    server_path: ZPathBuf,
-    session: SessionId,
-    /// The client's count of lost connections before the node was created.
-    loss_count: u64,
-    pub(super) state: MarkerState,
-    /// The czxid of the node's parent, if it has been read since the node was created.
-    pub(super) parent_czxid: Option<Zxid>,
-}
-
-impl Marker {
-    /// Picks the name of a new marker under `server_parent`.
-    pub(super) fn new(client: &Client, server_parent: ZPath<'_>, session: SessionId) -> Self {
-        let server_path = server_parent.join(&format!("{MARKER_PREFIX}{}", random_id()));
-        Self {
-            client: client.bare_view(),
-            server_path: server_path.expect("a UUID is a valid node name"),
-            session,
-            loss_count: client.loss_count(),
-            state: MarkerState::default(),
-            parent_czxid: None,
-        }
-    }
-
-    pub(super) fn name(&self) -> &str {
-        self.server_path.name().unwrap_or_default()
-    }
-
-    fn is_under(&self, server_parent: ZPath<'_>) -> bool {
-        self.server_path.parent() == Some(server_parent)
-    }
-}
-
-impl Drop for Marker {
-    fn drop(&mut self) {
-        // The marker of an earlier session ends with that session.
-        if self.session != self.client.session_id() {
-            return;
-        }
-        let path = self.server_path.clone();
-        match self.state.cleanup() {
-            Cleanup::Nothing => {}
-            Cleanup::Delete => self.client.delete_unique_in_background(path.as_path()),
-            Cleanup::DeleteAfterLateWrites => {
-                self.client
-                    .clean_up_after_write(self.loss_count, move |client| {
-                        let path = path.clone();
-                        Box::pin(async move { client.delete(path).unique_name().quietly().await })
-                    });
-            }
-        }
-    }
-}
 
 #[derive(Debug)]
 struct IdleMarker {

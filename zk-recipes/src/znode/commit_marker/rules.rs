@@ -19,8 +19,8 @@ const MAX_VERSION: i32 = 1 << 30;
 /// The kind of node that holds the markers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Parent {
-    /// A container that is created on demand. No other client deletes its markers, so one that is
-    /// missing has never been created.
+    /// A container that is created on demand. If a transaction is to create its marker there, a
+    /// missing marker means that it has not committed.
     Container,
     /// A recipe's own node, which any client may delete together with its markers.
     Recipe,
@@ -81,8 +81,19 @@ enum Phase {
 pub(super) enum Cleanup {
     Nothing,
     Delete,
-    /// A create got no reply. It could restore the marker, and its transaction could commit again.
+    /// Its only create got no reply. If that was lost, delete the marker again after late writes.
+    DeleteTwice,
+    /// A lost create was sent again, so the marker keeps the other attempt from committing.
     DeleteAfterLateWrites,
+}
+
+/// Which creates of a marker may still commit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+enum Creates {
+    #[default]
+    None,
+    First,
+    Several,
 }
 
 /// What the client knows about one marker. It holds whenever the call is canceled.
@@ -90,7 +101,7 @@ pub(super) enum Cleanup {
 pub(super) struct MarkerState {
     version: Option<i32>,
     phase: Phase,
-    has_unanswered_create: bool,
+    unanswered: Creates,
 }
 
 impl MarkerState {
@@ -106,19 +117,20 @@ impl MarkerState {
     }
 
     pub(super) fn cleanup(&self) -> Cleanup {
-        if self.has_unanswered_create {
-            Cleanup::DeleteAfterLateWrites
-        } else if self.version.is_some() {
-            Cleanup::Delete
-        } else {
-            Cleanup::Nothing
+        match (self.unanswered, self.version) {
+            (Creates::Several, _) => Cleanup::DeleteAfterLateWrites,
+            (Creates::First, _) => Cleanup::DeleteTwice,
+            (Creates::None, Some(_)) => Cleanup::Delete,
+            (Creates::None, None) => Cleanup::Nothing,
         }
     }
 
     /// Starts a transaction, and returns its first step.
     pub(super) fn begin(&mut self) -> Step {
         self.phase = Phase::Sending;
-        self.has_unanswered_create |= self.version.is_none();
+        if self.version.is_none() {
+            self.unanswered = Creates::First;
+        }
         Step::Send
     }
 
@@ -177,17 +189,23 @@ impl MarkerState {
     }
 
     /// Returns the write to send again, if there is any use in that.
-    fn repeat(&self) -> Step {
+    fn repeat(&mut self) -> Step {
         match self.phase {
-            Phase::Idle | Phase::Sending | Phase::Resending => Step::Send,
+            Phase::Idle | Phase::Sending => Step::Send,
+            Phase::Resending => {
+                if self.version.is_none() {
+                    self.unanswered = Creates::Several;
+                }
+                Step::Send
+            }
             Phase::Aborting => Step::Abort,
             Phase::AbortRefused => Step::Finish(Outcome::Unknown),
         }
     }
 
     fn finish(&mut self, version: Option<i32>, outcome: Outcome) -> Step {
-        if self.phase == Phase::Sending && self.version.is_none() {
-            self.has_unanswered_create = false;
+        if self.unanswered == Creates::First {
+            self.unanswered = Creates::None;
         }
         self.version = version;
         self.phase = Phase::Idle;

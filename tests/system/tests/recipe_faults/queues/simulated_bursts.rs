@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use futures_util::{FutureExt as _, StreamExt as _, stream};
-use tests::recipe_support::{TICK, child_names, create, ok, simulate, start_outage};
+use testkit::proxy::Direction;
+use tests::recipe_support::{TICK, child_names, create, fails, ok, simulate, start_outage};
 use tests::server::Connect as _;
 use tokio::task::{JoinSet, unconstrained};
 use tokio::time::{Instant, sleep};
@@ -110,6 +111,64 @@ async fn burst_leaves_room_for_locks_under_low_ephemeral_limit() {
     let puts = try_join_all((0..200).map(|_| queue.put("job")));
     let (_, _guard) = tokio::join!(biased; ok(puts), ok(mutex.acquire()));
     assert!(child_names(&client, MARKERS).await.len() <= 20);
+}
+
+/// The markers of canceled puts, and of puts that were sent again, cannot be deleted at once.
+#[tokio::test(start_paused = true)]
+async fn puts_that_time_out_on_flapping_link_leave_room_for_locks() {
+    const FLAPS: usize = 10;
+    const PUT_INTERVAL: Duration = Duration::from_millis(10);
+    const PUT_TIMEOUT: Duration = Duration::from_millis(600);
+
+    for silent_direction in [Direction::ToClient, Direction::ToServer] {
+        let (_server, proxy, _) = simulate(TICK, SESSION).await;
+        let client = ok(proxy.builder(SESSION).max_ephemeral_bytes(16_000).connect()).await;
+        let queue = queue(&client);
+        ok(queue.put("first")).await;
+        let mutex = InterProcessMutex::new(&client, "/lock").unwrap();
+        proxy.latency(ROUND_TRIP / 2);
+        let produce = async {
+            loop {
+                sleep(PUT_INTERVAL).await;
+                let queue = queue.clone();
+                tokio::spawn(async move { queue.put("job").timeout(PUT_TIMEOUT).await });
+            }
+        };
+        let flap = async {
+            for _ in 0..FLAPS {
+                proxy.stall(silent_direction, true);
+                sleep(SECOND).await;
+                proxy.reset_all();
+                proxy.stall(silent_direction, false);
+                sleep(SECOND).await;
+                ok(ok(mutex.acquire()).await.release()).await;
+                let markers = child_names(&client, MARKERS).await.len();
+                assert!(markers < 200, "{silent_direction:?}: {markers}");
+            }
+        };
+        tokio::select! {
+            biased;
+            () = flap => {}
+            () = produce => {}
+        }
+        sleep(2 * SESSION).await;
+        ok(queue.put("last")).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn puts_that_time_out_during_silence_cost_no_transaction_later() {
+    const PUTS: usize = 500;
+    let (_server, proxy, client) = simulate(TICK, SESSION).await;
+    let queue = queue(&client);
+    ok(queue.put("first")).await;
+    proxy.stall_open_connections();
+    join_all((0..PUTS).map(|_| fails(queue.put("job").timeout(SECOND)))).await;
+    proxy.reset_all();
+    proxy.clear_requests();
+    sleep(2 * SESSION).await;
+    // Only the marker of the first put exists.
+    assert_eq!(proxy.request_count(OpCode::DELETE), 1);
 }
 
 #[tokio::test(start_paused = true)]

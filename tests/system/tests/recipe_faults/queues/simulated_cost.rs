@@ -176,9 +176,8 @@ async fn steady_producer_with_timeouts_recovers_without_retry_storm() {
     const LATENCY: Duration = Duration::from_millis(5);
     const SILENCE: Duration = Duration::from_secs(5);
     const PUTS_AFTER_RESET: usize = 2_000;
-    /// One for each put, a few for each of the 500 that are in flight at the reset, and a delete
-    /// for the marker of each one that has timed out.
-    const MAX_TRANSACTIONS: usize = 6_000;
+    /// One for each put, and a few for each of the 500 that are in flight at the reset.
+    const MAX_TRANSACTIONS: usize = 5_000;
     /// Enough time to reconnect and to retry a put.
     const RECOVERY: Duration = Duration::from_millis(500);
 

@@ -73,8 +73,7 @@ async fn barrier_is_set_without_marker_if_markers_are_denied() {
     ok(barrier.set()).await;
     ok(barrier.remove()).await;
 
-    // The first transaction of each call tries a marker.
-    let lose_reply = |fate| fixture.proxy.disconnect_at_request(OpCode::MULTI, 2, fate);
+    let lose_reply = |fate| fixture.proxy.disconnect_at_request(OpCode::MULTI, 1, fate);
     lose_reply(RequestFate::Withheld);
     assert_eq!(fails(barrier.set()).await.outcome(), Outcome::Unknown);
     assert!(!is_set(&fixture).await);
@@ -84,11 +83,33 @@ async fn barrier_is_set_without_marker_if_markers_are_denied() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn set_takes_one_round_trip_and_leaves_no_marker() {
+async fn barrier_that_is_deleted_with_its_parent_stays_removed() {
+    let fixture = Fixture::start().await;
+    let barrier = DistributedBarrier::new(&fixture.client, format!("{PATH}/gate")).unwrap();
+    let delete = ok(fixture.other.delete(PATH).with_children());
+    let error =
+        fails(fixture.lose_transaction(RequestFate::Delivered, barrier.set(), delete)).await;
+    assert_eq!(error.outcome(), Outcome::Unknown);
+    assert_eq!(ok(fixture.other.exists(PATH)).await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn barrier_at_root_of_namespace_gets_no_child() {
+    let fixture = Fixture::start().await;
+    let view = fixture.client.with_namespace("/app/gate").unwrap();
+    ok(DistributedBarrier::new(&view, "/").unwrap().set()).await;
+    ok(fixture.other.delete("/app/gate")).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn set_takes_two_requests_and_leaves_no_marker() {
     let (fixture, barrier) = start().await;
     fixture.proxy.clear_requests();
     ok(barrier.set()).await;
-    assert_eq!(fixture.proxy.request_count(OpCode::MULTI), 1);
+    assert_eq!(
+        fixture.proxy.requests()[..2],
+        [OpCode::CREATE2, OpCode::MULTI]
+    );
     sleep(SETTLE).await;
     assert_eq!(fixture.child_count(MARKERS).await, 0);
 }

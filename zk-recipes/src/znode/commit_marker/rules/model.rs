@@ -207,16 +207,26 @@ impl World {
             true => self.idle.replace(marker),
             false => Some(marker),
         };
-        let Some(unused) = unused else {
-            return;
-        };
+        if let Some(unused) = unused {
+            self.drop_marker(unused, config);
+        }
+    }
+
+    fn drop_marker(&mut self, unused: Marker, config: Config) {
         match unused.state.cleanup() {
             Cleanup::Nothing => {}
-            Cleanup::DeleteAfterLateWrites if config.flaw != Some(Flaw::DeletesAtOnce) => {
+            _ if config.flaw == Some(Flaw::DeletesAtOnce) => {
+                self.deleted_soon.insert(unused.id);
+            }
+            Cleanup::Delete => {
+                self.deleted_soon.insert(unused.id);
+            }
+            Cleanup::DeleteTwice => {
+                self.deleted_soon.insert(unused.id);
                 self.deleted_after_late_writes.insert(unused.id);
             }
-            Cleanup::Delete | Cleanup::DeleteAfterLateWrites => {
-                self.deleted_soon.insert(unused.id);
+            Cleanup::DeleteAfterLateWrites => {
+                self.deleted_after_late_writes.insert(unused.id);
             }
         }
     }
@@ -247,6 +257,12 @@ impl World {
                 }
                 _ => next.push(self.with(|world| world.run_step(call, config))),
             },
+        }
+        if let Some(marker) = self.idle {
+            next.push(self.with(|world| {
+                world.idle = None;
+                world.drop_marker(marker, config);
+            }));
         }
         for &request in &self.unanswered {
             let mut world = self.clone();
@@ -331,7 +347,7 @@ impl World {
             .into_iter()
             .chain(self.idle);
         !self.deleted_after_late_writes.contains(&id)
-            && !in_use.any(|marker| marker.id == id && marker.state.has_unanswered_create)
+            && !in_use.any(|marker| marker.id == id && marker.state.unanswered != Creates::None)
     }
 
     fn check(&self) -> Result<(), &'static str> {
@@ -463,6 +479,7 @@ fn model_catches_each_flaw() {
         (Flaw::SkipsAttach, Parent::Recipe, 3, APPLIED_TWICE),
         (Flaw::ResendsCreate, Parent::Recipe, 2, APPLIED_TWICE),
         (Flaw::DeletesAtOnce, Parent::Container, 1, LEAKED),
+        (Flaw::DeletesAtOnce, Parent::Container, 1, APPLIED_TWICE),
         (
             Flaw::ContainerIsEmptied,
             Parent::Container,
