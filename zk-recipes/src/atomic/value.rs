@@ -71,10 +71,9 @@ const UNKNOWN_CREATE_HINT: &str = "the write was to create the value, and was no
 ///
 /// The check relies on a *commit marker*, which is an ephemeral child node named `commit-<uuid>`.
 /// The marker exists until this value and its clones are dropped, or until it is no longer among
-/// the 128 that the client used last. After a lost reply, it can remain for another session timeout
-/// or 30 seconds, whichever is longer. This has two consequences:
+/// the 128 that the client used last. This has two consequences:
 ///
-/// * The client needs permission to create children of the value's node.
+/// * The client needs permission to create, read and write children of the value's node.
 /// * The markers must be deleted before the value's node can be deleted. [`delete`](Self::delete)
 ///   does this automatically.
 ///

@@ -132,8 +132,8 @@ impl CommitMarkers {
         self.run(Requirement::Attached, &build).await.map(drop)
     }
 
-    /// Like [`commit`](Self::commit), but saves a round trip if there is no idle marker, by creating
-    /// one in the transaction itself.
+    /// Like [`commit`](Self::commit), but saves a round trip if there is no idle marker, by
+    /// creating one in the transaction itself.
     ///
     /// If that reply is lost and another client deletes the marker, the transaction can be applied
     /// twice. So the markers must be [in a container](Self::in_container).
