@@ -51,13 +51,18 @@ async fn commit_markers_are_bounded_by_the_transactions_in_progress() {
         ))
         .await;
         ok(try_join_all(counters.iter().map(|it| it.increment()))).await;
+        let sums = ok(try_join_all(counters.iter().map(|it| it.increment()))).await;
         join_all((0..BURST).map(|_| drop_after(shared.put("x"), 1))).await;
-        ok(try_join_all(counters.iter().map(|it| it.increment()))).await
+        sums
     };
     let sample = async {
         loop {
             let count = ephemerals(&client).await;
-            assert!(count <= POOLED_MARKERS + BURST, "{count} ephemeral nodes");
+            // The markers of the previous burst may still be being deleted.
+            assert!(
+                count <= POOLED_MARKERS + 2 * BURST,
+                "{count} ephemeral nodes"
+            );
         }
     };
     tokio::select! {
