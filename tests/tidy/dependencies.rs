@@ -75,14 +75,14 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 8] = [
 const TREE_LIMITS: [(&str, &[&str], usize); 9] = [
     ("zk-proto", &[], 7),
     ("zk-client", &[], 27),
-    ("zk-client", &["--features", "sasl"], 37),
-    ("zk-client", &["--features", "rustls"], 53),
+    ("zk-client", &["--features", "sasl"], 44),
+    ("zk-client", &["--features", "rustls"], 60),
     ("zk-recipes", &[], 32),
     ("zk-recipes", &["--features", "discovery"], 39),
     ("zk-recipes", &["--features", "jobs,partitions"], 42),
     // Half of these read PKCS12 stores.
-    ("zk-server-lite", &[], 145),
-    ("zk-server-lite", &["--no-default-features"], 48),
+    ("zk-server-lite", &[], 152),
+    ("zk-server-lite", &["--no-default-features"], 55),
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

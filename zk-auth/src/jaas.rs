@@ -19,8 +19,8 @@ use std::iter::Peekable;
 use std::path::{Path, PathBuf};
 use std::str::Chars;
 
-use crate::Secret;
 use crate::sasl::{Kerberos, Login, Users};
+use crate::{Secret, text_file};
 
 const KERBEROS_MODULE: &str = "Krb5LoginModule";
 /// ZooKeeper reads passwords from the options of any module, and Kafka's guides use their own.
@@ -67,12 +67,12 @@ impl JaasFile {
     ///
     /// Fails if the file cannot be read or is malformed. The message does not include `path`.
     pub fn read(path: &Path) -> Result<Self, JaasError> {
-        let bytes = std::fs::read(path).map_err(|error| {
+        let text = text_file::read_lossy(path).map_err(|error| {
             JaasError(format!(
                 "failed to read the JAAS file: {error}; check the path and its permissions"
             ))
         })?;
-        Self::parse(&String::from_utf8_lossy(&bytes))
+        Self::parse(&text)
     }
 
     /// Parses the contents of a file.
@@ -82,7 +82,7 @@ impl JaasFile {
     /// Fails on a syntax error, and names its line.
     pub fn parse(text: &str) -> Result<Self, JaasError> {
         let mut parser = Parser {
-            chars: text.trim_start_matches('\u{feff}').chars().peekable(),
+            chars: text.chars().peekable(),
             line: 1,
         };
         let file = parser.file();

@@ -5,6 +5,7 @@
 //! * [`tls`] turns key stores and trust stores into rustls configurations.
 //! * [`sasl`] implements both sides of DIGEST-MD5 and GSSAPI as state machines.
 //! * [`jaas`] reads SASL credentials from Java's login configuration files.
+//! * [`text_file`] decodes those files, and every other one that people write.
 //!
 //! The crate opens no sockets. Settings can be parsed without any cargo feature, so that using a
 //! feature that is compiled out is an error rather than a silent downgrade.
@@ -27,6 +28,7 @@
 pub mod jaas;
 pub mod sasl;
 mod secret;
+pub mod text_file;
 pub mod tls;
 
 pub use secret::Secret;

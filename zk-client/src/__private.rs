@@ -14,7 +14,7 @@ use zk_proto::{OpCode, SessionId, ZPath, ZPathBuf, Zxid};
 use crate::background_delete::queue::Job;
 pub use crate::builder::open_address;
 #[cfg(feature = "config")]
-pub use crate::config::parse_duration;
+pub use crate::config::{parse_credentials, parse_duration};
 use crate::core::Time;
 pub use crate::driver::guards::{SessionGuard, WorkGuard};
 pub use crate::driver::pending_items::PendingItems;

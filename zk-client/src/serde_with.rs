@@ -80,7 +80,7 @@ pub(crate) fn credentials<'de, D: Deserializer<'de>>(
         }
 
         fn visit_str<E: de::Error>(self, lines: &str) -> Result<Self::Value, E> {
-            Credentials::parse_lines(lines).map_err(E::custom)
+            crate::config::parse_credentials(lines).map_err(E::custom)
         }
 
         fn visit_seq<A: de::SeqAccess<'de>>(self, list: A) -> Result<Self::Value, A::Error> {

@@ -16,6 +16,7 @@
 //!   server.
 //! * [`process`]: run `zk-server` or [Apache ZooKeeper](apache) as a child process, configured
 //!   through [`options`].
+//! * [`saved`]: encode a text file as Windows would save it.
 //! * [`ports`]: reserve a port for a child process.
 //! * [`server_launcher`]: run many Apache ZooKeeper servers, one after another, in a single JVM.
 //! * [`curator`]: drive Apache Curator recipes, such as locks and leader elections.
@@ -45,6 +46,7 @@ pub mod process;
 pub mod proxy;
 pub mod python;
 pub mod raw;
+pub mod saved;
 mod scale;
 mod seed;
 pub mod server_launcher;

@@ -24,7 +24,7 @@ use super::explain::explain_certificate;
 use super::store::certified_key;
 use super::verify::{Trust, check_validity, other, verify_tls12, verify_tls13};
 use super::{ClientAuth, Setting, Store, TlsError, TlsSettings, Version};
-use crate::Secret;
+use crate::{Secret, text_file};
 
 /// The loaded stores of one [`TlsSettings`]. Cheap to clone.
 ///
@@ -350,7 +350,8 @@ impl File {
 
     fn read(path: &Path, store: &Store, setting: Setting) -> Result<Self, TlsError> {
         let read = |path: &Path, what| {
-            std::fs::read(path).map(Secret::from).map_err(|error| TlsError {
+            // No binary store starts like a byte order mark.
+            text_file::read(path).map(Secret::from).map_err(|error| TlsError {
                 message: format!(
                     "{}: failed to read the {what}: {error}; check the path and its permissions",
                     path.display()
@@ -363,7 +364,8 @@ impl File {
             Some(file) => {
                 let text = read(file, "password file")?;
                 let mut lines = text.expose().split(|byte| b"\r\n".contains(byte));
-                lines.next().unwrap_or_default().to_vec().into()
+                let line = lines.find(|line| !line.is_empty());
+                line.unwrap_or_default().to_vec().into()
             }
             None => store.password.clone().unwrap_or_else(|| "".into()),
         };

@@ -8,6 +8,7 @@ use x509_cert::crl::CertificateList;
 use x509_cert::der::{self, AnyRef, Decode as _, Encode as _};
 
 use super::certificate::{Certificate, bad_encoding};
+use super::store::normalize_pem;
 
 pub(super) type Crl = CertRevocationList<'static>;
 
@@ -15,7 +16,10 @@ pub(super) type Crl = CertRevocationList<'static>;
 pub(super) fn parse(bytes: &[u8]) -> Result<Vec<Crl>, String> {
     let ders: Result<Vec<_>, _> = match AnyRef::from_der(bytes) {
         Ok(_) => Ok(vec![bytes.into()]),
-        Err(_) => CertificateRevocationListDer::pem_slice_iter(bytes).collect(),
+        Err(_) => {
+            let pem = normalize_pem(&String::from_utf8_lossy(bytes));
+            CertificateRevocationListDer::pem_slice_iter(pem.as_bytes()).collect()
+        }
     };
     let ders = ders.ok().filter(|ders| !ders.is_empty());
     let ders = ders.ok_or("not a complete CRL in PEM or DER format; check the path")?;

@@ -34,11 +34,20 @@ impl StoreContents {
                  -deststoretype PKCS12`"
                     .to_owned(),
             ),
-            _ if text.contains("-----BEGIN ") => parse_pem(&text, password),
+            _ if text.contains("-----BEGIN ") => parse_pem(&normalize_pem(&text), password),
             [DER_SEQUENCE, ..] => parse_pkcs12(bytes, password),
             _ => Err("not a PEM, PKCS12 or JKS file; check the path".to_owned()),
         }
     }
+}
+
+/// Removes indentation, trailing spaces and blank lines. The parser would silently skip a section
+/// whose `BEGIN` line has anything before it.
+pub(super) fn normalize_pem(pem: &str) -> String {
+    let lines = pem.split(['\r', '\n']);
+    let lines = lines.map(|line| line.trim_matches(|char: char| !char.is_ascii_graphic()));
+    let lines = lines.filter(|line| !line.is_empty());
+    lines.flat_map(|line| [line, "\n"]).collect()
 }
 
 fn parse_pem(pem: &str, password: &str) -> Result<StoreContents, String> {

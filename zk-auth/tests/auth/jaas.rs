@@ -37,7 +37,7 @@ fn values_with_quotes_escapes_and_comments_are_decoded() {
 
 #[test]
 fn kafka_style_file_yields_each_section_and_hides_passwords() {
-    let text = "\u{feff}// Broker\r\n\
+    let text = "// Broker\r\n\
         KafkaServer { org.apache.kafka.common.security.scram.ScramLoginModule required; };\r\n\
         Client {\r\n  org.apache.kafka.common.security.plain.PlainLoginModule REQUIRED\r\n\
           username = \"kafka\"\r\n  password = \"hunter2\";\r\n};\r\n\

@@ -9,6 +9,7 @@ mod handshake;
 mod jaas;
 mod revocation;
 mod sasl;
+mod saved_files;
 mod stores;
 mod subject;
 mod support;

@@ -6,6 +6,7 @@ use std::path::Path;
 use zk_auth::tls::{Setting, Side, Store, TlsContext, TlsSettings, explain};
 
 use crate::certificates::{CA_CONFIG, issue, rows};
+use crate::saved_files::pem_variants;
 use crate::support::{Handshake, assert_contains, load, run, try_run};
 
 /// Columns: name, issuer and keywords.
@@ -163,4 +164,18 @@ fn crl_file_is_reloaded_and_rejects_every_peer_while_it_is_unusable() {
     join(dir, "der", "crls");
     assert_verdict(&own, &bad, Some("revoked"));
     assert_verdict(&own, &good, None);
+}
+
+#[test]
+#[ignore = "needs openssl"]
+fn crl_applies_however_it_was_saved() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    create_files(dir);
+    let mut own = peer(dir, "good");
+    own.crl_file = Some(dir.join("crls"));
+    for crl in pem_variants(&fs::read_to_string(dir.join("current.pem")).unwrap()) {
+        fs::write(dir.join("crls"), crl).unwrap();
+        assert_verdict(&load(&own), &load(&peer(dir, "bad")), Some("revoked"));
+    }
 }

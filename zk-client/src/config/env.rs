@@ -4,7 +4,7 @@ use std::ffi::{OsStr, OsString};
 use std::fmt::Display;
 use std::path::PathBuf;
 
-use super::{ClientConfig, Credentials, TlsConfig, TlsVersion, parse_bool, parse_list};
+use super::{ClientConfig, TlsConfig, TlsVersion, parse_bool, parse_credentials, parse_list};
 use crate::security::ConfigError;
 
 impl ClientConfig {
@@ -14,7 +14,7 @@ impl ClientConfig {
     /// `ZK_SESSION_TIMEOUT`. `ZK_AUTH` contains one entry per line. The fields of
     /// [`tls`](Self::tls) and [`sasl`](Self::sasl) have the prefixes `ZK_TLS_` and `ZK_SASL_`, as
     /// in `ZK_TLS_CA_FILE` and `ZK_SASL_USER`; lists are separated by commas. An empty variable
-    /// counts as unset.
+    /// counts as unset. A trailing carriage return is ignored.
     ///
     /// # Errors
     ///
@@ -46,6 +46,7 @@ impl ClientConfig {
         let mut vars: Vec<_> = vars
             .into_iter()
             .filter_map(|(name, value)| Some((name.as_ref().to_str()?.to_owned(), value.into())))
+            .map(|(name, value)| (name, without_trailing_cr(value)))
             .filter(|(name, value)| name.starts_with("ZK_") && !value.is_empty())
             .collect();
         // The other TLS variables modify the settings that this one creates.
@@ -63,10 +64,10 @@ impl ClientConfig {
         let flag = || parse(value, parse_bool).map(Some);
         let number = || parse(value, str::parse::<usize>).map(Some);
         match name {
-            "ZK_SERVERS" => self.servers = Some(parse(value, str::parse)?),
+            "ZK_SERVERS" => self.servers = Some(parse(value, |text| text.trim().parse())?),
             "ZK_SESSION_TIMEOUT" => self.session_timeout = duration()?,
             "ZK_CONNECTION_TIMEOUT" => self.connection_timeout = duration()?,
-            "ZK_AUTH" => self.auth = parse(value, Credentials::parse_lines)?,
+            "ZK_AUTH" => self.auth = parse(value, parse_credentials)?,
             "ZK_ALLOW_READ_ONLY" => self.allow_read_only = flag()?,
             "ZK_FOLLOW_ENSEMBLE" => self.follow_ensemble = flag()?,
             "ZK_QUORUM_HEARTBEAT" => self.quorum_heartbeat = flag()?,
@@ -138,6 +139,14 @@ impl ClientConfig {
             _ => {}
         }
         Ok(())
+    }
+}
+
+/// Removes what a shell leaves at the end of each value if it reads a file with CRLF line endings.
+fn without_trailing_cr(value: OsString) -> OsString {
+    match value.to_str().and_then(|text| text.strip_suffix('\r')) {
+        Some(text) => text.into(),
+        None => value,
     }
 }
 

@@ -322,10 +322,16 @@ impl Credentials {
     pub fn expose_secret(&self) -> &str {
         &self.secret
     }
+}
 
-    pub(crate) fn parse_lines(text: &str) -> Result<Vec<Self>, ConfigError> {
-        text.lines().map(str::parse).collect()
-    }
+/// Parses one entry of credentials per line, and skips blank lines.
+///
+/// # Errors
+///
+/// Fails if an entry has no scheme.
+pub fn parse_credentials(text: &str) -> Result<Vec<Credentials>, ConfigError> {
+    let lines = text.split(['\r', '\n']).filter(|line| !line.is_empty());
+    lines.map(str::parse).collect()
 }
 
 impl FromStr for Credentials {

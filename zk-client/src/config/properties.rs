@@ -3,8 +3,13 @@
 //! Unsupported properties are rejected, because ignoring one could make the connection less secure
 //! than the file specifies.
 
+// Without TLS and SASL, no setting in the file can take effect, however it is encoded.
+#[cfg(not(any(feature = "rustls-no-provider", feature = "sasl")))]
+use std::fs::read as read_file;
 use std::path::{Path, PathBuf};
 
+#[cfg(any(feature = "rustls-no-provider", feature = "sasl"))]
+use zk_auth::text_file::read as read_file;
 use zk_proto::properties::{Property, parse};
 
 use super::{SaslConfig, TlsConfig, TlsVersion, parse_bool, parse_list};
@@ -31,11 +36,9 @@ pub(super) fn read(
     sasl: Option<SaslConfig>,
 ) -> Result<(Option<TlsConfig>, Option<SaslConfig>), ConfigError> {
     let invalid = |reason: &str| ConfigError::in_file(file, reason);
-    let bytes = std::fs::read(file)
+    let bytes = read_file(file)
         .map_err(|error| ConfigError::io(file, "the client configuration", error))?;
-    // Fall back to ISO 8859-1, the encoding in which Java writes properties files.
-    let text = String::from_utf8(bytes)
-        .unwrap_or_else(|error| error.as_bytes().iter().copied().map(char::from).collect());
+    let text = String::from_utf8_lossy(&bytes);
     let mut settings = Settings {
         is_secure: None,
         has_ssl_properties: false,
@@ -63,6 +66,9 @@ pub(super) fn read(
 impl Settings {
     fn apply(&mut self, property: &Property) -> Result<(), &'static str> {
         let value = property.value.trim();
+        if value.contains(char::REPLACEMENT_CHARACTER) {
+            return Err("the value is not valid UTF-8; write other characters as \\uXXXX escapes");
+        }
         let text = Some(value.to_owned()).filter(|value| !value.is_empty());
         let path = text.clone().map(PathBuf::from);
         let password = text.clone().map(Into::into);

@@ -62,6 +62,27 @@ fn every_variable_sets_its_field() {
 }
 
 #[test]
+fn variables_from_a_file_with_crlf_line_endings_are_the_same() {
+    let vars = [
+        ("ZK_SERVERS", "zk1,zk2/app"),
+        ("ZK_AUTH", "digest:bob:hunter2 \n\ndigest:eve:hunter3"),
+        ("ZK_MAX_IN_FLIGHT", "7"),
+        ("ZK_TLS_CA_FILE", "ca.pem"),
+        ("ZK_SASL_PASSWORD", "hunter4 "),
+        ("ZK_CLIENT_CONFIGURATION", ""),
+    ];
+    let expected = from_vars(&vars).unwrap();
+    assert_eq!(expected.auth[0].expose_secret(), "bob:hunter2 ");
+    let with_cr = vars.map(|(name, value)| (name, value.replace('\n', "\r\n") + "\r"));
+    assert_eq!(
+        ClientConfig::default().with_vars(with_cr).unwrap(),
+        expected
+    );
+    let spaced = from_vars(&[("ZK_SERVERS", "zk1,zk2/app ")]).unwrap();
+    assert_eq!(spaced.servers, expected.servers);
+}
+
+#[test]
 fn invalid_variable_is_named_but_its_value_is_not() {
     for (name, value, expected) in [
         ("ZK_SESSION_TIMEOUT", "30000", "expected a duration"),
