@@ -12,7 +12,7 @@ use zk_zab::Role;
 use super::scenario::{Scenario, random_crash};
 use super::world::Loss;
 
-/// Longer than the time for which empty members wait before they start a new ensemble.
+/// Longer than any wait in the rules for members without a log.
 const BOOTSTRAP_TIME: Duration = Duration::from_secs(6);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -61,10 +61,14 @@ impl<'a> DiskLoss<'a> {
         run.scenario.finish()
     }
 
-    /// Starts a bare quorum one member at a time. Some of them crash during the first election.
+    /// Starts the voters one at a time. Some of them crash during the first election, which must
+    /// wait for the last one.
     fn start_staggered(&mut self) -> Result<(), String> {
-        let quorum = self.voters[self.voters.len() / 2..].to_vec();
-        for member in &quorum {
+        let voters = self.voters.clone();
+        for (started, member) in voters.iter().enumerate() {
+            if started + 1 == voters.len() {
+                self.expect_no_leader()?;
+            }
             self.run_up_to(500)?;
             self.scenario.world.start(*member);
             if self.rng.bool() {
@@ -72,12 +76,9 @@ impl<'a> DiskLoss<'a> {
                 (self.scenario.world).crash_after_disk_steps(*member, steps, crash);
             }
         }
-        if self.scenario.world.strict_bootstrap {
-            return self.expect_no_leader();
-        }
-        self.scenario.run_for(BOOTSTRAP_TIME)?;
+        self.scenario.run_for(Duration::from_secs(1))?;
         self.scenario.recover_disks();
-        for member in quorum {
+        for member in voters {
             if self.scenario.world.engine(member).is_none() {
                 self.scenario.world.start(member);
             }
@@ -120,18 +121,15 @@ impl<'a> DiskLoss<'a> {
         for member in &self.voters {
             self.scenario.world.lose(*member, Loss::random(self.rng));
         }
-        // Only strict bootstrap allows the others to be cut off from the survivor for long.
-        if is_strict {
-            self.scenario.world.isolate(&[leader]);
-        }
+        self.scenario.world.isolate(&[leader]);
         self.scenario.run_for(Duration::from_secs(2))?;
         for member in self.voters.clone() {
             self.run_up_to(500)?;
             self.scenario.world.start(member);
         }
+        self.expect_no_leader()?;
+        self.scenario.world.heal();
         if is_strict {
-            self.expect_no_leader()?;
-            self.scenario.world.heal();
             self.expect_no_leader()?;
             for member in &self.voters[..self.voters.len() / 2] {
                 self.scenario.world.crash(*member, random_crash(self.rng));

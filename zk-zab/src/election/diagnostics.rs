@@ -13,12 +13,9 @@ use crate::origin::{FOREIGN_HISTORY_REMEDY, Origin};
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 impl Election {
-    /// Logs why a member that may have lost its log has started to vote (L2, L3, L5).
+    /// Logs why a member that may have lost its log has started to vote (L2, L5).
     pub(super) fn log_vote_without_log(&self, vote: Vote) {
         let sid = self.my_id.0;
-        let absent = self
-            .reports
-            .absent_voters(&self.membership.committed, self.my_id);
         if self.candidate.consent.is_some() {
             tracing::info!(sid, zxid = %vote.zxid, "voting with the data that this server has");
         } else if vote.zxid != Zxid(0) || !self.candidate.is_new() {
@@ -29,14 +26,8 @@ impl Election {
                 "too few voters have their data to form a quorum; voting for the newest surviving \
                  history. If disks were lost, so are the writes that reached only those disks"
             );
-        } else if absent.is_empty() {
-            tracing::info!(sid, "all voters are empty; voting to start a new ensemble");
         } else {
-            tracing::warn!(
-                sid,
-                "voting to start a new, empty ensemble without the voters {absent:?}; if they have \
-                 data, they will keep it and refuse to join"
-            );
+            tracing::info!(sid, "all voters are empty; voting to start a new ensemble");
         }
     }
 
@@ -45,8 +36,7 @@ impl Election {
         let is_waiting = self.may_have_lost_log()
             && self.candidate.consent.is_none()
             && self.membership.committed.is_voter(self.my_id)
-            && self.looking.initial_vote.is_none()
-            && self.looking.bootstrap_at.is_none_or(|at| at <= now);
+            && self.looking.initial_vote.is_none();
         if !is_waiting || now < self.looking.abstention_log_at {
             return;
         }
@@ -60,6 +50,15 @@ impl Election {
                 "not voting, because this server's data has no ensemble id and may be foreign; it \
                  is replaced once the others have a leader (absent voters: {absent:?}). If it is \
                  this ensemble's, copy version-2/ensembleId from another member and restart"
+            );
+            return;
+        }
+        if !absent.is_empty() && self.reports.are_all_empty(&self.candidate) {
+            tracing::warn!(
+                sid = self.my_id.0,
+                "not voting, because this server is empty and the voters {absent:?} may have data; \
+                 start them. To start an empty ensemble without them, create the file `initialize` \
+                 in the dataDir of a quorum of members, and restart those"
             );
             return;
         }

@@ -37,9 +37,8 @@ const MIN_NOTIFICATION_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_NOTIFICATION_INTERVAL: Duration = Duration::from_secs(60);
 /// The minimum time between identical replies to a non-voter.
 const MIN_REPEAT_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a quorum of empty members waits for a member with a history before it starts a new
-/// ensemble, and a repaired member for an intact quorum. This allows for several attempts to
-/// connect (C7).
+/// How long a repaired member waits for an intact quorum, and any member before it logs what it is
+/// waiting for. This allows for several attempts to connect (C7).
 const BOOTSTRAP_WAIT: Duration = Duration::from_secs(5);
 /// The upper bound on election round numbers. Larger values are invalid and could overflow the
 /// round counter.
@@ -151,8 +150,8 @@ struct LookingState {
     votes: Votes,
     /// The votes of FOLLOWING and LEADING peers, from any round.
     out_of_election: Votes,
-    /// When to vote without a complete log, or zero if the wait is over. Set while a quorum for L3
-    /// or L5 is present.
+    /// When to vote without a complete log, or zero if the wait is over. Set while a quorum for L5
+    /// is present.
     bootstrap_at: Option<Duration>,
     /// When to end the election if no better vote arrives. Set once a quorum agrees with our vote.
     finalize_at: Option<Duration>,
@@ -571,11 +570,7 @@ impl Election {
         let quorum = &self.membership.committed;
         let reports = &self.reports;
         let own = &self.candidate;
-        let is_new = own.may_have_lost_log && reports.is_new_ensemble(quorum, self.my_id, own);
-        let may_bootstrap = match own.consent {
-            Some(_) => reports.is_quorum_present(quorum, self.my_id),
-            None => is_new && !self.membership.strict_bootstrap,
-        };
+        let may_bootstrap = own.consent.is_some() && reports.is_quorum_present(quorum, self.my_id);
         let bootstrap_at = self.looking.bootstrap_at;
         let bootstrap_at = bootstrap_at.unwrap_or_else(|| now.saturating_add(BOOTSTRAP_WAIT));
         let has_waited = may_bootstrap && now >= bootstrap_at;
@@ -597,14 +592,16 @@ impl Election {
         }
         if own.consent.is_some() {
             // L5: an intact quorum goes first, because a forced election ends all sessions.
+            let is_new = may_bootstrap && own.may_have_lost_log && reports.are_all_empty(own);
             let is_needed =
                 has_waited || is_new || !reports.may_have_intact_quorum(quorum, self.my_id);
             return (is_needed || self.looking.initial_vote.is_some())
                 .then(|| own.vote(self.my_id));
         }
-        // E13: abstain, except under L2 and L3. Starting from the newest history ensures that this
+        // E13: abstain, except under L2. Starting from the newest history ensures that this
         // member never helps to elect an older one. Only the operator gives up what is known lost.
-        (has_waited || reports.is_vote_needed(&self.membership, own))
+        reports
+            .is_vote_needed(&self.membership, own)
             .then(|| reports.newest_history(quorum, own.vote(self.my_id)))?
             .filter(|newest| reports.lost_zxid(own, *newest).is_none())
     }

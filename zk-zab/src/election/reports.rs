@@ -157,14 +157,8 @@ impl Reports {
         quorum.voters().filter(is_absent).map(|id| id.0).collect()
     }
 
-    /// Returns whether a quorum is present and nothing suggests that the ensemble already exists
-    /// (L3).
-    pub(super) fn is_new_ensemble(
-        &self,
-        quorum: &QuorumConfig,
-        my_id: ServerId,
-        own: &Candidate,
-    ) -> bool {
+    /// Returns whether neither `own` nor any report suggests that the ensemble already exists (L5).
+    pub(super) fn are_all_empty(&self, own: &Candidate) -> bool {
         // An epoch that this member has accepted does not count. A crash interrupted that attempt
         // to start the ensemble.
         let is_empty = |report: &Report| {
@@ -173,7 +167,7 @@ impl Reports {
                 && report.history.zxid == Zxid(0)
                 && report.history.peer_epoch <= own.accepted_epoch.into()
         };
-        own.is_new() && self.0.values().all(is_empty) && self.is_quorum_present(quorum, my_id)
+        own.is_new() && self.0.values().all(is_empty)
     }
 
     pub(super) fn is_quorum_present(&self, quorum: &QuorumConfig, my_id: ServerId) -> bool {

@@ -87,8 +87,8 @@ impl Member {
         true
     }
 
-    /// Lets empty peers know that a history exists while this member waits for its disk. They would
-    /// otherwise start a new ensemble (L3).
+    /// Lets empty peers know that a history exists while this member waits for its disk. With the
+    /// operator's consent, they would otherwise start a new ensemble at once (L5).
     fn report_history(&mut self, now: Duration, received: &Notification) {
         let extension = Extension::decode(&received.extension).unwrap_or_default();
         if extension.may_have_lost_log && self.core.take_probe_turn(now) {

@@ -245,16 +245,11 @@ fn l2_wiped_member_does_not_lead_with_votes_for_its_lost_history() {
 }
 
 #[test]
-fn l3_empty_quorum_starts_new_ensemble_after_waiting() {
+fn l2_new_ensemble_starts_only_once_all_voters_are_present() {
     let mut world = World::empty(3);
-    world.start(0);
+    world.start_each(&[0, 1]);
     world.run_for(LONG);
-    // The wait starts only when a quorum is present.
-    world.start(1);
-    world.run_for(Duration::from_millis(4900));
     assert_eq!(world.serving(), NONE);
-    world.run_for(Duration::from_secs(1));
-    assert_eq!(world.serving(), [0, 1]);
     world.start(2);
     world.run_until_serving(3);
 
@@ -265,24 +260,32 @@ fn l3_empty_quorum_starts_new_ensemble_after_waiting() {
 }
 
 #[test]
-fn l3_report_of_history_prevents_bootstrap_even_after_its_sender_stops() {
-    // An ensemble without transactions counts too: its absent members may have some.
-    for has_txns in [false, true] {
-        let mut world = World::started(5);
-        world.run_for(Duration::from_secs(1));
-        if has_txns {
-            world.commit();
-        }
-        (0..5).for_each(|index| world.crash(index));
-        (2..5).for_each(|index| world.replace_disk(index, empty_disk()));
-        world.start_each(&[2, 3, 4]);
-        world.run_for(Duration::from_secs(4));
-        world.start(0);
-        world.run_for(LONG);
-        world.crash(0);
-        world.run_for(LONG);
-        assert_eq!(world.serving(), NONE);
-    }
+fn l2_empty_quorum_waits_for_the_unreachable_voter_that_has_the_data() {
+    let mut world = World::with_history(3);
+    world.crash(0);
+    (1..3).for_each(|index| world.replace_disk(index, empty_disk()));
+    world.start_each(&[1, 2]);
+    world.run_for(LONG);
+    assert_eq!(world.serving(), NONE);
+    world.start(0);
+    world.run_until_serving(3);
+    assert!(world.servers.iter().all(|it| it.replica.len() == 1));
+}
+
+#[test]
+fn l5_empty_quorum_starts_at_once_only_if_all_of_it_has_consent() {
+    let mut world = World::empty(3);
+    world.servers[0].disk.consent = Some(Epoch(0));
+    world.start_each(&[0, 1]);
+    world.run_for(LONG);
+    assert_eq!(world.serving(), NONE);
+    world.crash(1);
+    world.servers[1].disk.consent = Some(Epoch(0));
+    world.start(1);
+    world.run_for(Duration::from_secs(2));
+    assert_eq!(world.serving(), [0, 1]);
+    world.start(2);
+    world.run_until_serving(3);
 }
 
 #[test]
@@ -411,6 +414,7 @@ fn o4_survivor_keeps_its_data_after_wiped_members_start_a_new_ensemble() {
     let mut world = World::with_history(3);
     world.crash(0);
     (1..3).for_each(|index| world.replace_disk(index, empty_disk()));
+    (1..3).for_each(|index| world.servers[index].disk.consent = Some(Epoch(0)));
     world.committed.clear();
     world.start_each(&[1, 2]);
     world.run_for(LONG);

@@ -144,7 +144,7 @@ fn b7_leader_that_hangs_in_the_middle_of_a_packet_is_silent() {
 }
 
 #[test]
-fn l3_member_with_hung_disk_reports_its_history_to_empty_peers() {
+fn w5_member_with_hung_disk_reports_its_history_to_empty_peers() {
     let mut harness = follower(ZK_ZAB_EXTENSION);
     harness.disk_is_slow = true;
     harness.recv(proposal(2, 1));

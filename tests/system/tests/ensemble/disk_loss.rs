@@ -56,13 +56,14 @@ async fn assert_no_quorum(ensemble: &MixedEnsemble) {
 }
 
 /// Altinity's manifest starts each pod once the previous one serves. The first pod's weight makes
-/// it a quorum on its own.
+/// it a quorum on its own, so only that one needs the `initialize` file.
 #[tokio::test]
 #[ignore = "slow: waits for real timeouts"]
 async fn members_that_start_one_after_another_form_an_ensemble() {
     let settings =
         "skipACL=true\ninitLimit=300\ngroup.1=1:2:3\nweight.1=10\nweight.2=1\nweight.3=1\n";
     let mut ensemble = MixedEnsemble::prepare(settings, None, 3, 0);
+    std::fs::write(ensemble.data_dir(0).join("initialize"), "").unwrap();
     for member in 0..3 {
         start(&mut ensemble, &[member]).await;
         assert_eq!(ensemble.wait_all_serving().await, 0);
@@ -73,10 +74,18 @@ async fn members_that_start_one_after_another_form_an_ensemble() {
 
 #[tokio::test]
 #[ignore = "slow: waits for real timeouts"]
-async fn survivor_keeps_its_files_after_empty_majority_starts_a_new_ensemble() {
+async fn empty_majority_starts_only_with_initialize_and_survivor_keeps_its_files() {
     let mut ensemble = lone_survivor("").await;
     let files = data_files(&ensemble.data_dir(0));
     start(&mut ensemble, &[1, 2]).await;
+    wait_for_log(&ensemble, 1, "the voters [1] may have data").await;
+    wait_for_log(&ensemble, 1, "create the file `initialize`").await;
+    assert_no_quorum(&ensemble).await;
+    for member in [1, 2] {
+        std::fs::write(ensemble.data_dir(member).join("initialize"), "").unwrap();
+        kill(&mut ensemble, &[member]).await;
+        start(&mut ensemble, &[member]).await;
+    }
     ensemble.wait_all_serving().await;
     create(&ensemble, 1, "/new").await;
     start(&mut ensemble, &[0]).await;
