@@ -51,25 +51,39 @@ pub enum ConfigError {
         /// The path of the `myid` file and a description of the problem with it.
         problem: String,
     },
-    /// The file is encoded in UTF-16, which is not supported.
-    #[error("the file is encoded in UTF-16; save it as ASCII")]
-    Utf16,
+    /// The lookup of a host name failed. Unlike the other errors, this one may go away by itself.
+    #[error(
+        "line {line}: {key}: failed to resolve {host}; check the name, or use a local IP address"
+    )]
+    Unresolved {
+        /// The 1-based line number.
+        line: usize,
+        /// The configuration key.
+        key: String,
+        /// The host name.
+        host: String,
+    },
     /// Any other error, such as two settings that contradict each other.
     #[error("{0}")]
     Invalid(String),
 }
 
 impl ConfigError {
+    /// Returns the key, if the error is that its value is unusable.
+    pub(super) fn key_with_bad_value(&self) -> Option<&str> {
+        match self {
+            Self::InvalidValue { key, .. } | Self::Unresolved { key, .. } => Some(key),
+            _ => None,
+        }
+    }
+
     /// Returns whether the error is about a `server.N` line.
     ///
     /// Such a line can set the client address, so the error may explain why that address is
     /// missing.
     pub(super) fn is_server_line_error(&self) -> bool {
-        match self {
-            Self::MyId { .. } => true,
-            Self::InvalidValue { key, .. } => key.contains("server."),
-            _ => false,
-        }
+        let key = self.key_with_bad_value();
+        matches!(self, Self::MyId { .. }) || key.is_some_and(|key| key.contains("server."))
     }
 }
 
@@ -87,6 +101,13 @@ impl ConfigErrors {
     #[must_use]
     pub fn errors(&self) -> &[ConfigError] {
         &self.0
+    }
+
+    /// Returns whether the same configuration may be valid later, once its host names resolve.
+    #[must_use]
+    pub fn is_transient(&self) -> bool {
+        let is_unresolved = |error| matches!(error, &ConfigError::Unresolved { .. });
+        self.0.iter().all(is_unresolved)
     }
 }
 

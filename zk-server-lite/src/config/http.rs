@@ -180,7 +180,7 @@ impl HttpKeys {
                 self.config.rate_limit_interval = Duration::from_millis(millis.into());
             }
             "admin.forceHttps" => self.force_https = value.boolean()?,
-            "admin.portUnification" => self.port_unification = value.boolean()?,
+            "admin.portUnification" => self.port_unification = value.strict_boolean()?,
             "admin.needClientAuth" => self.config.admin_needs_certificate = value.boolean()?,
             "admin.allowedHosts" => self.config.allowed_hosts.extend(list(text)),
             "metricsProvider.httpsPort" => {

@@ -8,16 +8,17 @@
 //! In all other cases, the `server.N` lines define an ensemble, and `myid` identifies the local
 //! member.
 
+use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::{fs, io};
 
 use super::diagnostics::ConfigError;
 use super::resolve_host;
 use super::value::Value;
+use zk_auth::text_file;
 use zk_proto::Zxid;
 use zk_proto::properties::Property;
-use zk_zab::{MemberConfig, join_host};
+use zk_zab::MemberConfig;
 
 /// The key prefix of this server's own `server.N` line while the configuration does not list it.
 pub(crate) const UNLISTED_KEY: &str = "zkServerLite.unlisted.server.";
@@ -58,14 +59,10 @@ impl ServerLine {
         let Some((host, port)) = &self.config.client_address else {
             return Ok(None);
         };
-        let address = resolve_host(host, *port).ok_or_else(|| {
-            ConfigError::Invalid(format!(
-                "line {}: {}: failed to resolve client address {}; specify a local address or only \
-                 the port",
-                self.line,
-                self.key,
-                join_host(host, *port)
-            ))
+        let address = resolve_host(host, *port).ok_or_else(|| ConfigError::Unresolved {
+            line: self.line,
+            key: self.key.clone(),
+            host: host.clone(),
         });
         address.map(Some)
     }
@@ -147,12 +144,13 @@ pub(super) fn find_local_member(
     Ok((member.config.clone(), client))
 }
 
-/// Returns the first line of a `myid` file, or `None` if the file does not exist.
+/// Returns the first line of a `myid` file that is not blank, or `None` if the file does not exist.
 fn read_my_id(file: &Path) -> Result<Option<String>, String> {
-    match fs::read_to_string(file) {
-        Ok(text) => Ok(Some(
-            text.lines().next().unwrap_or_default().trim().to_owned(),
-        )),
+    match text_file::read_lossy(file) {
+        Ok(text) => {
+            let line = text.trim_start().lines().next().unwrap_or_default();
+            Ok(Some(line.trim_end().to_owned()))
+        }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(format!("cannot be read: {error}")),
     }

@@ -310,3 +310,8 @@ impl ServerConfig {
         i32::try_from(self.tick_ms.saturating_mul(count)).unwrap_or(i32::MAX)
     }
 }
+
+/// Decodes a properties file as Java does, as ISO-8859-1.
+pub(crate) fn latin1(bytes: &[u8]) -> String {
+    bytes.iter().copied().map(char::from).collect()
+}

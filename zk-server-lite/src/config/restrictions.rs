@@ -1,12 +1,12 @@
-//! Detection of access restrictions that would not take effect as written.
+//! Detection of access restrictions and other settings that would not take effect as written.
 //!
-//! The server refuses to start if the configuration contains such a restriction. Ignoring it would
-//! make the server less secure than the operator intended.
+//! The server refuses to start if the configuration contains one. Ignoring it could make the server
+//! less secure than the operator intended.
 
 use zk_proto::properties::Property;
 
 use super::diagnostics::ConfigError;
-use super::key::{strip_byte_order_mark, strip_jvm_prefix};
+use super::key::{bare, spelling, strip_jvm_prefix};
 use super::security::JAAS_KEY;
 use super::value::Value;
 
@@ -77,10 +77,8 @@ fn restricting_keys() -> impl Iterator<Item = String> {
 /// Returns the correct spelling of `key` if it is a restricting key, ignoring case, surrounding
 /// non-ASCII characters, and one missing or extra letter at the end.
 fn correct_spelling(key: &str) -> Option<String> {
-    let key = key.trim_matches(|char: char| !char.is_ascii());
-    let lowercase = key.to_ascii_lowercase();
-    let lowercase = strip_jvm_prefix(&lowercase);
-    let key = &key[key.len() - lowercase.len()..];
+    let key = bare(key);
+    let lowercase = &key.to_ascii_lowercase();
     let mut completed = restricting_keys().map(|known| match key.get(known.len()..) {
         Some(suffix) if known.ends_with('.') => known + suffix,
         _ => known,
@@ -108,8 +106,7 @@ fn check_property(property: &Property, all: &[&Property]) -> Result<(), ConfigEr
             property.line
         )))
     };
-    let without_mark = strip_byte_order_mark(&property.key);
-    let raw_key = without_mark.unwrap_or(&property.key);
+    let raw_key = &property.key;
     if raw_key.starts_with("-D") {
         return invalid(
             "JVM flags have no effect in zoo.cfg; replace -Dzookeeper.KEY=VALUE with KEY=VALUE"
@@ -131,9 +128,15 @@ fn check_property(property: &Property, all: &[&Property]) -> Result<(), ConfigEr
             "{raw_key}: failed to read {text}: {error}; check the path and its permissions"
         ));
     }
-    let Some(correct) = correct_spelling(key) else {
+    let restricting_key = correct_spelling(key);
+    if let Some(correct) = spelling(key).or_else(|| restricting_key.clone())
+        && correct != key
+    {
+        return invalid(format!("{raw_key} is not a known key; spell it {correct}"));
+    }
+    if restricting_key.is_none() {
         return Ok(());
-    };
+    }
     // Apache ZooKeeper treats `zookeeper.X` and `X` as different keys, so neither overrides the
     // other.
     let conflict = all.iter().find(|other| {
@@ -146,12 +149,6 @@ fn check_property(property: &Property, all: &[&Property]) -> Result<(), ConfigEr
             "{raw_key} conflicts with line {}; remove one of them",
             other.line
         ))
-    } else if without_mark.is_some() {
-        invalid(format!(
-            "{raw_key} follows a byte order mark; save the file without one"
-        ))
-    } else if correct != key {
-        invalid(format!("{raw_key} is not a known key; spell it {correct}"))
     } else if key == DIGEST_ALGORITHM && !["SHA1", "SHA-1"].contains(&&*text.to_ascii_uppercase()) {
         Err(Value::new(property).unenforceable("support for digest algorithms other than SHA1"))
     } else {

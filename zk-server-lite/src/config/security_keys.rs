@@ -1,6 +1,6 @@
 //! Parsing of the security keys in `zoo.cfg`, and of the JAAS file.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use zk_auth::Secret;
@@ -52,7 +52,9 @@ impl SecurityKeys {
         match key {
             "secureClientPort" => self.secure_port = Some(value.number("a port from 0 to 65535")?),
             "secureClientPortAddress" => self.secure_host = Some(resolve(&value)?),
-            "client.portUnification" if value.boolean()? => config.client_tls = TlsMode::Optional,
+            "client.portUnification" if value.strict_boolean()? => {
+                config.client_tls = TlsMode::Optional
+            }
             "client.portUnification" => {}
             "client.certReload" => self.client_tls.settings.reload = value.boolean()?,
             "netty.server.outstandingHandshake.limit" => {
@@ -70,7 +72,7 @@ impl SecurityKeys {
             "enforce.auth.enabled" => self.enforce = Some(value.boolean()?),
             "enforce.auth.schemes" => self.enforced_schemes = list(text),
             "sessionRequireClientSASLAuth" => self.require_client_sasl = value.boolean()?,
-            "allowSaslFailedClients" => access.allow_failed_sasl = value.boolean()?,
+            "allowSaslFailedClients" => access.allow_failed_sasl = value.strict_boolean()?,
             "letAnySaslUserDoX" => access.any_sasl_user = optional(),
             "kerberos.removeHostFromPrincipal" => config.remove_principal_host = value.boolean()?,
             "kerberos.removeRealmFromPrincipal" => {
@@ -82,7 +84,7 @@ impl SecurityKeys {
             }
             "audit.enable" => access.audit = value.boolean()?,
             "sslQuorum" => quorum.connect_with_tls = value.boolean()?,
-            "portUnification" => self.quorum_unification = value.boolean()?,
+            "portUnification" => self.quorum_unification = value.strict_boolean()?,
             "sslQuorumReloadCertFiles" => self.quorum_tls.settings.reload = value.boolean()?,
             ENABLE_SASL => self.quorum_sasl = value.boolean()?,
             LEARNER_REQUIRE_SASL => self.learner_sasl = value.boolean()?,
@@ -121,13 +123,12 @@ impl SecurityKeys {
     /// Checks the settings against each other and stores them in `server`.
     pub(super) fn build(
         mut self,
+        default_host: SocketAddr,
         server: &mut ServerConfig,
         errors: &mut Vec<ConfigError>,
         warnings: &mut Vec<ConfigWarning>,
     ) {
-        let host = self
-            .secure_host
-            .unwrap_or_else(|| (Ipv4Addr::UNSPECIFIED, 0).into());
+        let host = self.secure_host.unwrap_or(default_host);
         let secure_address = self.secure_port.map(|port| with_port(host, port));
         let config = &mut self.config;
         match server.client_address {

@@ -100,6 +100,16 @@ impl<'a> Value<'a> {
         }
     }
 
+    /// Like [`boolean`](Self::boolean), but rejects `yes`, which Apache ZooKeeper reads as false.
+    ///
+    /// This is for switches that would otherwise lower a migrated server's guard.
+    pub(super) fn strict_boolean(&self) -> Result<bool, ConfigError> {
+        if self.0.value.trim().eq_ignore_ascii_case("yes") {
+            return Err(self.invalid("true or false"));
+        }
+        self.boolean()
+    }
+
     pub(super) fn path(&self) -> Result<PathBuf, ConfigError> {
         match self.0.value.trim() {
             "" => Err(self.invalid("a directory")),
@@ -148,8 +158,17 @@ pub(super) fn unknown_words(allowed: &Whitelist) -> impl Iterator<Item = String>
 
 /// Resolves a host name or IP address, which may be enclosed in brackets. The port is 0.
 pub(super) fn resolve(value: &Value<'_>) -> Result<SocketAddr, ConfigError> {
-    resolve_host(&value.0.value, 0).ok_or_else(|| {
-        value.invalid("a local IP address, or a host name that resolves to a local address")
+    let host = value.0.value.trim();
+    let is_name_char = |char: char| char.is_ascii_alphanumeric() || "-._".contains(char);
+    resolve_host(host, 0).ok_or_else(|| {
+        if host.is_empty() || !host.chars().all(is_name_char) {
+            return value.invalid("a local IP address or host name");
+        }
+        ConfigError::Unresolved {
+            line: value.0.line,
+            key: value.0.key.clone(),
+            host: host.to_owned(),
+        }
     })
 }
 

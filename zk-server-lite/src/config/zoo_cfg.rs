@@ -7,7 +7,8 @@
 //!
 //! Keys for unsupported features produce a warning. The following are errors that prevent startup:
 //!
-//! * A malformed value.
+//! * A malformed value, or a known key in the wrong letter case.
+//! * A new directory whose name looks like a mistake.
 //! * An ensemble configuration that requires an unsupported feature.
 //! * An access restriction that this server cannot enforce.
 
@@ -19,12 +20,13 @@ use std::time::Duration;
 use super::address::with_port;
 use super::ensemble::EnsembleSettings;
 use super::http::HttpKeys;
-use super::key::{strip_byte_order_mark, strip_jvm_prefix};
+use super::key::{spelling, strip_jvm_prefix};
 use super::members::{self, ServerLine, UNLISTED_KEY, is_ensemble, standalone_address};
-use super::no_effect::feature_of;
+use super::no_effect::{feature_of, is_ignored_ensemble_key};
 use super::security_keys::SecurityKeys;
 use super::value::{Value, kibibytes, resolve, unknown_words, whitelist};
-use super::{ServerConfig, SnapshotCompression, restrictions, suspicious};
+use super::{ServerConfig, SnapshotCompression, latin1, restrictions, suspicious};
+use zk_auth::text_file;
 use zk_proto::properties::{self, Property};
 
 pub use super::diagnostics::{ConfigError, ConfigErrors, ConfigWarning};
@@ -50,7 +52,10 @@ pub struct ParsedConfig {
     pub warnings: Vec<ConfigWarning>,
 }
 
-/// Reads and parses a `zoo.cfg` file. As in Java, the file is decoded as ISO-8859-1.
+/// Reads and parses a `zoo.cfg` file.
+///
+/// As in Java, the bytes are read as ISO-8859-1. A byte order mark is removed first, and UTF-16 is
+/// converted to UTF-8.
 ///
 /// # Errors
 ///
@@ -68,20 +73,41 @@ pub fn read(file: &Path) -> io::Result<ParsedConfig> {
 /// Returns an error if the file cannot be read.
 #[doc(hidden)]
 pub fn read_with(file: &Path, flags: &[(String, String)]) -> io::Result<ParsedConfig> {
-    let bytes = std::fs::read(file)?;
-    if bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff]) {
-        return Ok(ParsedConfig {
-            config: Err(ConfigError::Utf16.into()),
-            warnings: Vec::new(),
-        });
-    }
-    let text: String = bytes.iter().copied().map(char::from).collect();
-    let mut parsed = parse_text(&text, true, flags);
+    let text = latin1(&text_file::read(file)?);
+    let mut parsed = parse_text(ConfigBuilder::default(), &text, true, flags);
     if let Ok(config) = &mut parsed.config {
         // Rewrite the target of a symlink. A pipe has no canonical path.
         config.config_file = Some(file.canonicalize().unwrap_or_else(|_| file.to_owned()));
     }
     Ok(parsed)
+}
+
+/// Applies `flags` to a standalone server without a `zoo.cfg`, which purges hourly by default.
+///
+/// The client ports listen on the host of `address` unless a flag names another.
+#[doc(hidden)]
+pub fn from_flags(
+    data_dir: &Path,
+    address: SocketAddr,
+    flags: &[(String, String)],
+) -> ParsedConfig {
+    if let Err(problem) = suspicious::check_data_dir_option(data_dir) {
+        return ParsedConfig {
+            config: Err(ConfigError::Invalid(problem).into()),
+            warnings: Vec::new(),
+        };
+    }
+    let builder = ConfigBuilder {
+        config: ServerConfig {
+            data_dir: Some(data_dir.to_owned()),
+            purge_interval_hours: 1,
+            ..ServerConfig::default()
+        },
+        port: Some(address.port()),
+        default_host: Some(address),
+        ..ConfigBuilder::default()
+    };
+    parse_text(builder, "", false, flags)
 }
 
 /// Parses the contents of a `zoo.cfg`.
@@ -99,19 +125,25 @@ pub fn read_with(file: &Path, flags: &[(String, String)]) -> io::Result<ParsedCo
 /// # Ok::<(), zk_server_lite::zoo_cfg::ConfigErrors>(())
 /// ```
 pub fn parse(text: &str) -> ParsedConfig {
-    parse_text(text, false, &[])
+    parse_text(ConfigBuilder::default(), text, false, &[])
 }
 
-/// Parses the contents of a `zoo.cfg` file. Set `latin1` if `text` was decoded as ISO-8859-1.
-fn parse_text(text: &str, latin1: bool, flags: &[(String, String)]) -> ParsedConfig {
+/// Parses the contents of a `zoo.cfg` file. Set `is_latin1` if `text` was decoded as ISO-8859-1.
+fn parse_text(
+    builder: ConfigBuilder,
+    text: &str,
+    is_latin1: bool,
+    flags: &[(String, String)],
+) -> ParsedConfig {
     let mut warnings = Vec::new();
-    let config = build_config(text, latin1, flags, &mut warnings);
+    let config = build_config(builder, text, is_latin1, flags, &mut warnings);
     ParsedConfig { config, warnings }
 }
 
 fn build_config(
+    mut builder: ConfigBuilder,
     text: &str,
-    latin1: bool,
+    is_latin1: bool,
     flags: &[(String, String)],
     warnings: &mut Vec<ConfigWarning>,
 ) -> Result<ServerConfig, ConfigErrors> {
@@ -119,19 +151,8 @@ fn build_config(
     let mut properties = properties::parse(text).map_err(ConfigError::from)?;
     let flags = (FIRST_FLAG_LINE..).zip(flags.iter().cloned());
     properties.extend(flags.map(|(line, (key, value))| Property { line, key, value }));
-    let mut builder = ConfigBuilder::default();
     let mut errors = restrictions::check(&properties);
     for (index, property) in properties.iter().enumerate() {
-        if let Some(key) = strip_byte_order_mark(&property.key) {
-            if !key.is_empty() && !key.starts_with(['#', '!']) {
-                let message = format!(
-                    "{key} has no effect: the file starts with a byte order mark, which is read as \
-                     part of the key; save the file without a byte order mark"
-                );
-                warnings.push(ConfigWarning::new(property.line, message));
-            }
-            continue;
-        }
         if restrictions::contains_setting(property) {
             continue;
         }
@@ -143,11 +164,11 @@ fn build_config(
             warnings.push(ConfigWarning::no_effect(property, &reason));
             continue;
         }
-        let is_non_ascii = latin1
-            && lines
-                .get(property.line - 1)
-                .is_some_and(|line| !line.is_ascii());
-        warnings.extend(suspicious::check(property, key, is_non_ascii));
+        let source = lines.get(property.line - 1).copied().unwrap_or_default();
+        match suspicious::check(property, key, source, is_latin1) {
+            Ok(warning) => warnings.extend(warning),
+            Err(error) => errors.push(error),
+        }
         if let Err(error) = builder.apply(property, key, warnings) {
             errors.push(error);
         }
@@ -184,6 +205,8 @@ struct ConfigBuilder {
     config: ServerConfig,
     port: Option<u16>,
     address: Option<SocketAddr>,
+    /// Where the client ports listen without an address. `None` means on all interfaces.
+    default_host: Option<SocketAddr>,
     security: SecurityKeys,
     http: HttpKeys,
     /// The lines that enable read-only mode or local sessions.
@@ -237,9 +260,10 @@ impl ConfigBuilder {
             "snapSizeLimitInKb" => config.snap_size_limit_kb = kibibytes(&value)?,
             "preAllocSize" => config.pre_alloc_kb = kibibytes(&value)?,
             "txnLogSizeLimitInKb" => config.txn_log_size_limit_kb = kibibytes(&value)?,
-            "forceSync" => config.force_sync = value.boolean()?,
+            // As in Apache ZooKeeper, "false" leaves fsync enabled. It causes a warning.
+            "forceSync" => config.force_sync = value.boolean()? || property.value.trim() != "no",
             "fsync.warningthresholdms" => config.fsync_warning_threshold = value.millis()?,
-            "snapshot.trust.empty" => config.trust_empty = value.boolean()?,
+            "snapshot.trust.empty" => config.trust_empty = value.strict_boolean()?,
             "snapshot.compression.method" => {
                 config.snapshot_compression = match property.value.trim() {
                     "" => SnapshotCompression::None,
@@ -277,12 +301,8 @@ impl ConfigBuilder {
                 let digest = property.value.trim();
                 config.super_digest = (!digest.is_empty()).then(|| digest.into());
             }
-            // Reject "yes", which Apache ZooKeeper parses as false for this key.
             "DigestAuthenticationProvider.enabled" => {
-                config.digest_auth = value.boolean()?;
-                if config.digest_auth && !property.value.trim().eq_ignore_ascii_case("true") {
-                    return Err(value.invalid("true or false"));
-                }
+                config.digest_auth = value.strict_boolean()?
             }
             // Many guides recommend this key, but no ZooKeeper server reads it.
             "requireClientAuthScheme" => warnings.push(ConfigWarning::new(
@@ -326,6 +346,8 @@ impl ConfigBuilder {
                     Some(feature) => {
                         ConfigWarning::no_effect(property, &format!("this server has no {feature}"))
                     }
+                    // The wrong letter case is an error.
+                    None if spelling(key).is_some() => return Ok(()),
                     // Omit the key, which may be a password that belongs on the previous line.
                     None if property.value.trim_matches('=').is_empty() => {
                         ConfigWarning::new(property.line, "ignored: expected KEY=VALUE")
@@ -338,6 +360,10 @@ impl ConfigBuilder {
                 return Ok(());
             }
         }
+        debug_assert!(
+            spelling(key).is_some() || is_ignored_ensemble_key(key),
+            "{key} must be listed in `key::KEYS`"
+        );
         let setting = (key.to_owned(), redact(key, &property.value).to_owned());
         self.config.redacted_settings.push(setting);
         Ok(())
@@ -350,7 +376,7 @@ impl ConfigBuilder {
             let (line, file) = (property.line, file.display());
             ConfigError::Invalid(format!("line {line}: dynamicConfigFile: {file}: {problem}"))
         };
-        let text = std::fs::read_to_string(&file).map_err(|error| file_error(error.to_string()))?;
+        let text = text_file::read_lossy(&file).map_err(|error| file_error(error.to_string()))?;
         let properties = properties::parse(&text).map_err(|error| file_error(error.to_string()))?;
         if let Some(error) = restrictions::check(&properties).first() {
             return Err(file_error(error.to_string()));
@@ -388,15 +414,15 @@ impl ConfigBuilder {
         warnings: &mut Vec<ConfigWarning>,
     ) -> ServerConfig {
         let has_invalid_value = |errors: &[ConfigError], keys: &[&str]| {
-            errors.iter().any(|error| {
-                matches!(error, ConfigError::InvalidValue { key, .. } if keys.contains(&strip_jvm_prefix(key)))
-            })
+            let mut bad_keys = errors.iter().filter_map(ConfigError::key_with_bad_value);
+            bad_keys.any(|key| keys.contains(&strip_jvm_prefix(key)))
         };
         let config = &mut self.config;
         let wildcard = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
+        let default_host = self.default_host.unwrap_or(wildcard);
         let configured = self
             .port
-            .map(|port| with_port(self.address.unwrap_or(wildcard), port));
+            .map(|port| with_port(self.address.unwrap_or(default_host), port));
         let has_port_error = has_invalid_value(
             errors,
             &["clientPort", "clientPortAddress", "secureClientPort"],
@@ -469,7 +495,7 @@ impl ConfigBuilder {
             }
         }
         config.http = self.http.build(errors, warnings);
-        self.security.build(config, errors, warnings);
+        self.security.build(default_host, config, errors, warnings);
         warnings.sort_by_key(ConfigWarning::line);
         let already_reported = has_port_error
             || self.address.is_some()

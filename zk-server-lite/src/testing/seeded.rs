@@ -145,7 +145,7 @@ fn replay_seed() -> Option<u64> {
         Err(VarError::NotPresent) => return None,
         Err(VarError::NotUnicode(text)) => text.to_string_lossy().into_owned(),
     };
-    match text.parse() {
+    match text.trim().parse() {
         Ok(seed) => Some(seed),
         Err(error) => panic!("{REPLAY_SEED_VAR}={text:?} is not a seed: {error}"),
     }

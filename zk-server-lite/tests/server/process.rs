@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 
 use testkit::lossy_disk::{Loss, LossyDisk};
-use testkit::options::Options;
+use testkit::options::{Options, config_path};
 use testkit::process::{Program, Server, Signal};
 use testkit::raw::{self, RawConnection, Reply, create};
 use testkit::wait::wait_until;
@@ -549,6 +549,104 @@ fn data_dir_option_starts_server_without_config_file() {
     };
     assert_eq!(restart().create("/a", b"kept", 0), ErrorCode::OK);
     assert_eq!(restart().get("/a").as_deref(), Some(&b"kept"[..]));
+}
+
+#[test]
+fn data_dir_option_applies_flags_and_purges() {
+    let dir = tempfile::tempdir().unwrap();
+    let data = dir.path().join("new");
+    let command = |flags: &[&str]| {
+        let mut command = Command::new(BINARY);
+        command.args(flags).args(["--port", "0", "--data-dir"]);
+        command.arg(&data).env("ZK_LOG_FORMAT", "text\r");
+        command
+    };
+    for (flag, expected) in [
+        ("-Dzookeeper.sessionRequireClientSASLAuth=true", "option -D"),
+        ("-DdataDir=/other", "conflicts with --data-dir"),
+        ("-DclientPort=1", "conflicts with --port"),
+    ] {
+        let output = command(&["--check", flag]).output().unwrap();
+        let log = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(2), "{log}");
+        assert!(log.contains(expected), "{log}");
+    }
+
+    let snapshots = || {
+        let names = std::fs::read_dir(data.join("version-2")).unwrap();
+        let names = names.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+        let names = names.filter(|name| name.starts_with("snapshot.") && !name.ends_with("tmp"));
+        names.count()
+    };
+    let mut server = Server::new(&Options::empty(), dir.path()).unwrap();
+    let address = launch(&mut server, command(&["-DsnapCount=2"]));
+    let mut session = RawConnection::session(address, 10_000).unwrap().0;
+    let mut created = 0;
+    wait_until("there are more than three snapshots", || {
+        created += 1;
+        let code = session.create(&format!("/{created}"), b"", 0);
+        assert_eq!(code, ErrorCode::OK);
+        snapshots() > 4
+    });
+    launch(&mut server, command(&[]));
+    assert!(snapshots() <= 4, "startup may add one after it has purged");
+}
+
+#[test]
+fn data_log_dir_on_a_marked_first_line_does_not_hide_the_logs() {
+    let dir = tempfile::tempdir().unwrap();
+    let [data, logs, file] = ["data", "logs", "marked.cfg"].map(|name| dir.path().join(name));
+    let command = |first_line: &str| {
+        let rest = "clientPort=0\nclientPortAddress=127.0.0.1";
+        let data = config_path(&data);
+        std::fs::write(
+            &file,
+            format!("\u{feff}{first_line}\ndataDir={data}\n{rest}"),
+        )
+        .unwrap();
+        let mut command = Command::new(BINARY);
+        command.arg(&file);
+        command
+    };
+    let session = |address| RawConnection::session(address, 10_000).unwrap().0;
+    let mut server = Server::new(&Options::empty(), dir.path()).unwrap();
+    let address = launch(&mut server, command(""));
+    assert_eq!(session(address).create("/a", b"kept", 0), ErrorCode::OK);
+    server.kill();
+
+    let first_line = format!("dataLogDir={}", config_path(&logs));
+    server.spawn(command(&first_line)).unwrap();
+    assert_eq!(server.wait().code(), Some(1));
+    assert!(
+        server
+            .log()
+            .contains("move log.*, txnLogToken and txnLogWatermark")
+    );
+    for entry in std::fs::read_dir(data.join("version-2")).unwrap() {
+        let entry = entry.unwrap();
+        let name = entry.file_name().into_string().unwrap();
+        if name.starts_with("log.") || ["txnLogToken", "txnLogWatermark"].contains(&&*name) {
+            std::fs::rename(entry.path(), logs.join("version-2").join(name)).unwrap();
+        }
+    }
+    let address = launch(&mut server, command(&first_line));
+    assert_eq!(session(address).get("/a").as_deref(), Some(&b"kept"[..]));
+}
+
+#[test]
+fn failed_name_lookup_exits_with_a_status_that_systemd_restarts() {
+    // This is not a valid host name, so no DNS server is involved.
+    for (line, status) in [
+        ("clientPortAddress=not..resolvable", 1),
+        ("admin.serverAddress=not..resolvable", 1),
+        ("clientPortAddress=not..resolvable\ntickTime=0", 2),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut server, command) = prepare(dir.path(), line);
+        server.spawn(command).unwrap();
+        assert_eq!(server.wait().code(), Some(status), "{}", server.log());
+        assert!(server.log().contains("failed to resolve not..resolvable"));
+    }
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //!
 //! Invoke it as `zk-server <zoo.cfg>` or `zk-server --data-dir <DIR>`. The exit status is 0 after a
 //! requested shutdown, 1 if the server fails during or after startup, and 2 if the command line or
-//! configuration is invalid.
+//! configuration is invalid. A failed name lookup counts as a failure, so that supervisors retry.
 
 #![cfg_attr(
     not(test),
@@ -15,23 +15,27 @@
 
 mod sys;
 
-use std::io::Write;
-use std::net::{IpAddr, SocketAddr};
+use std::io::{self, Write};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use clap::{CommandFactory as _, Parser, ValueEnum};
+use clap::error::ErrorKind;
+use clap::{CommandFactory as _, Parser};
 use tracing_subscriber::EnvFilter;
-use zk_server_lite::{AUDIT_TARGET, ServerConfig, StartError, ZkServerBuilder, zoo_cfg};
+use zk_server_lite::zoo_cfg::{self, ParsedConfig};
+use zk_server_lite::{AUDIT_TARGET, ServerConfig, StartError, ZkServerBuilder};
 
+const EXIT_FAILURE: u8 = 1;
 const EXIT_INVALID_CONFIG: u8 = 2;
+const DEFAULT_PORT: u16 = 2181;
 const PANIC_TARGET: &str = "panic";
 
 /// Run a server compatible with Apache ZooKeeper's client protocol and on-disk formats.
 ///
 /// For a quick start, run `zk-server --data-dir zk-data`. This is equivalent to a configuration
 /// file that sets only dataDir and clientPort, except that the server listens only on the loopback
-/// address.
+/// address, and purges all but three snapshots and their logs at startup and every hour.
 ///
 /// Pass a zoo.cfg file to run the server in the foreground, like `zkServer.sh start-foreground`. If
 /// the file has multiple server.N lines, the server joins an ensemble. To set one of Apache
@@ -54,7 +58,7 @@ struct Arguments {
 
     /// Add a setting as a JVM flag would, such as -Djava.security.auth.login.config=jaas.conf.
     /// Other users can see the command line, so keep passwords in files.
-    #[arg(short = 'D', value_name = "KEY=VALUE", requires = "config")]
+    #[arg(short = 'D', value_name = "KEY=VALUE")]
     flags: Vec<String>,
 
     /// Validate the configuration, myid, directories, stores and host names, then exit with status
@@ -66,79 +70,97 @@ struct Arguments {
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 
-    /// Listen on this address; 0.0.0.0 exposes the server to every host that can reach it.
-    #[arg(
-        long,
-        value_name = "ADDRESS",
-        default_value = "127.0.0.1",
-        requires = "data_dir"
-    )]
-    bind: IpAddr,
+    /// Listen on this address; 0.0.0.0 exposes the server to every host that can reach it
+    /// [default: 127.0.0.1]
+    #[arg(long, value_name = "ADDRESS", requires = "data_dir")]
+    bind: Option<IpAddr>,
 
-    /// Listen for clients on this port; 0 picks a free port.
-    #[arg(
-        long,
-        value_name = "PORT",
-        default_value_t = 2181,
-        requires = "data_dir"
-    )]
-    port: u16,
+    /// Listen for clients on this port; 0 picks a free port [default: 2181]
+    #[arg(long, value_name = "PORT", requires = "data_dir")]
+    port: Option<u16>,
 
-    /// The format of the log.
+    /// The format of the log: text, or json for one object per line.
     #[arg(
         long,
         value_name = "FORMAT",
         env = "ZK_LOG_FORMAT",
-        default_value = "text"
+        default_value = "text",
+        value_parser = LogFormat::parse
     )]
     log_format: LogFormat,
 }
 
-#[derive(Debug, Clone, Copy, ValueEnum)]
+#[derive(Debug, Clone, Copy)]
 enum LogFormat {
-    /// Plain text.
     Text,
-    /// One JSON object per line.
     Json,
 }
 
-impl Arguments {
-    /// Builds the server configuration, and logs its warnings and errors.
-    fn server_config(&self) -> Option<ServerConfig> {
-        if let Some(dir) = self.data_dir.clone() {
-            let mut config = ServerConfig::default();
-            config.data_dir = Some(dir);
-            config.client_address = Some((self.bind, self.port).into());
-            return Some(config);
+impl LogFormat {
+    fn parse(text: &str) -> Result<Self, &'static str> {
+        // A variable from a file with CRLF line endings ends in a carriage return.
+        match text.trim() {
+            "text" | "" => Ok(Self::Text),
+            "json" => Ok(Self::Json),
+            _ => Err("expected text or json"),
         }
-        let Some(path) = &self.config else {
-            let message = "no data directory or configuration file given; run `zk-server \
-                --data-dir zk-data` or `zk-server zoo.cfg`";
-            let missing = clap::error::ErrorKind::MissingRequiredArgument;
-            Self::command().error(missing, message).exit();
-        };
-        let flags = self.flags.iter().map(|flag| {
-            let (key, value) = flag.split_once('=').unwrap_or((flag, ""));
-            (key.to_owned(), value.to_owned())
-        });
-        let parsed = zoo_cfg::read_with(path, &flags.collect::<Vec<_>>())
-            .inspect_err(|error| tracing::error!("{}", self.locate(error)))
-            .ok()?;
+    }
+}
+
+impl Arguments {
+    /// Builds the server configuration, and logs its warnings and errors. Fails with an exit status.
+    fn server_config(&self) -> Result<ServerConfig, u8> {
+        let parsed = self.read_config().map_err(|error| {
+            tracing::error!("{}", self.locate(error));
+            EXIT_INVALID_CONFIG
+        })?;
         if let Ok(config) = &parsed.config {
             use_krb5_conf(config);
         }
         for warning in parsed.warnings {
             tracing::warn!("{}", self.locate(warning));
         }
-        for error in parsed
-            .config
-            .as_ref()
-            .err()
-            .map_or(&[][..], |errors| errors.errors())
-        {
-            tracing::error!("{}", self.locate(error));
+        parsed.config.map_err(|errors| {
+            for error in errors.errors() {
+                tracing::error!("{}", self.locate(error));
+            }
+            if errors.is_transient() && !self.check {
+                EXIT_FAILURE
+            } else {
+                EXIT_INVALID_CONFIG
+            }
+        })
+    }
+
+    fn read_config(&self) -> io::Result<ParsedConfig> {
+        let flags = self.flags.iter().map(|flag| {
+            let (key, value) = flag.split_once('=').unwrap_or((flag, ""));
+            (key.to_owned(), value.to_owned())
+        });
+        let flags: Vec<_> = flags.collect();
+        if let Some(path) = &self.config {
+            return zoo_cfg::read_with(path, &flags);
         }
-        parsed.config.ok()
+        let Some(dir) = &self.data_dir else {
+            let message = "no data directory or configuration file given; run `zk-server \
+                --data-dir zk-data` or `zk-server zoo.cfg`";
+            let missing = ErrorKind::MissingRequiredArgument;
+            Self::command().error(missing, message).exit();
+        };
+        for (key, _) in &flags {
+            let option = match key.strip_prefix("zookeeper.").unwrap_or(key) {
+                "dataDir" => "--data-dir",
+                "clientPortAddress" if self.bind.is_some() => "--bind",
+                "clientPort" if self.port.is_some() => "--port",
+                _ => continue,
+            };
+            let message = format!("-D{key} conflicts with {option}; remove one of them");
+            let conflict = ErrorKind::ArgumentConflict;
+            Self::command().error(conflict, message).exit();
+        }
+        let host = self.bind.unwrap_or_else(|| Ipv4Addr::LOCALHOST.into());
+        let address = (host, self.port.unwrap_or(DEFAULT_PORT)).into();
+        Ok(zoo_cfg::from_flags(dir, address, &flags))
     }
 
     /// Prefixes a message about the configuration with its file, and refers to flags as such.
@@ -190,7 +212,7 @@ fn init_logging(format: LogFormat) {
         });
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(std::io::stderr)
+        .with_writer(io::stderr)
         .with_ansi(false);
     match format {
         LogFormat::Text => builder.init(),
@@ -209,8 +231,9 @@ fn init_logging(format: LogFormat) {
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     init_logging(arguments.log_format);
-    let Some(config) = arguments.server_config() else {
-        return EXIT_INVALID_CONFIG.into();
+    let config = match arguments.server_config() {
+        Ok(config) => config,
+        Err(status) => return status.into(),
     };
     if arguments.check {
         return check(&arguments, config);
@@ -300,7 +323,7 @@ async fn serve(arguments: &Arguments, config: ServerConfig) -> Result<ExitCode, 
         server.wait_serving().await;
         tracing::info!(%address, "ready to serve clients");
         // Ignore write errors, since stdout may be closed.
-        let _ = writeln!(std::io::stdout(), "ready on {address}");
+        let _ = writeln!(io::stdout(), "ready on {address}");
         std::future::pending().await
     };
     let signal = tokio::select! {

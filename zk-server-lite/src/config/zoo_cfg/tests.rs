@@ -4,6 +4,8 @@ use testkit::options::config_path;
 
 use super::*;
 
+mod mistakes;
+
 const BASE: &str = "tickTime=2000\ndataDir=/data\nclientPort=2181\n";
 
 /// Parses `BASE` followed by `lines`, which may override keys in `BASE`.
@@ -422,81 +424,6 @@ fn malformed_server_lines_are_rejected() {
 }
 
 #[test]
-#[cfg_attr(windows, ignore = "expects Unix paths")]
-fn suspicious_values_are_used_verbatim_with_warning() {
-    let cwd = std::env::current_dir().unwrap();
-    let cwd = cwd.display();
-    for (value, reason, directory) in [
-        (
-            "data",
-            "the path is relative to the server's working directory",
-            format!("{cwd}/data"),
-        ),
-        (
-            "\"/data\"",
-            "the quotes are part of the value",
-            format!("{cwd}/\"/data\""),
-        ),
-        (
-            "${HOME}/zk",
-            "variables and ~ are not expanded",
-            format!("{cwd}/${{HOME}}/zk"),
-        ),
-        (
-            "~/zk",
-            "variables and ~ are not expanded",
-            format!("{cwd}/~/zk"),
-        ),
-        (
-            "/data # here",
-            "the # and the text after it are part of the value (put comments on a separate line)",
-            "/data # here".to_owned(),
-        ),
-    ] {
-        let expected = format!("{reason}; the directory is {directory}");
-        let parsed = parse(&format!("dataDir={value}\nclientPort=1"));
-        let texts: Vec<_> = parsed.warnings.iter().map(ToString::to_string).collect();
-        assert_eq!(texts, [format!("line 1: dataDir={value}: {expected}")]);
-        assert_eq!(
-            parsed.config.unwrap().data_dir.unwrap().to_str(),
-            Some(value)
-        );
-    }
-    assert_eq!(parse("dataDir=./data\nclientPort=1").warnings, []);
-    let (_, warnings) = parse_with_base("4lw.commands.whitelist=\"*\"").unwrap();
-    assert_eq!(
-        warnings[0].to_string(),
-        "line 4: 4lw.commands.whitelist=\"*\": the quotes are part of the value"
-    );
-}
-
-#[test]
-fn file_is_decoded_as_latin1_and_utf16_is_rejected() {
-    let (config, warnings) =
-        read_bytes(b"\xef\xbb\xbftickTime=2000\ndataDir=/d\xc3\xa4ta\nclientPort=1");
-    let config = config.unwrap();
-    // Apache ZooKeeper decodes this file to the same directory name.
-    assert_eq!(config.data_dir.unwrap().to_str(), Some("/d\u{c3}\u{a4}ta"));
-    assert_eq!(
-        config.tick_ms, 3000,
-        "the first key should be ignored because it starts with a byte order mark"
-    );
-    assert!(
-        warnings[0].starts_with("line 1: tickTime has no effect"),
-        "{}",
-        warnings[0]
-    );
-    assert!(
-        warnings[1].ends_with("the directory is /d\u{c3}\u{a4}ta"),
-        "{}",
-        warnings[1]
-    );
-    assert_eq!(warnings.len(), 2);
-    let (config, _) = read_bytes(b"\xff\xfed\0a\0");
-    assert_eq!(config.unwrap_err().errors(), [ConfigError::Utf16]);
-}
-
-#[test]
 fn all_errors_are_reported_together() {
     let parsed = parse(
         "foo=1\ntickTime=x\nbar=1\nmaxCnxns=many\ndataDir=data\nforceSync=perhaps\nserver.1=a",
@@ -608,12 +535,14 @@ fn unenforceable_restrictions_prevent_startup() {
         "DigestAuthenticationProvider.digestAlg=SHA-256",
         // This value is misleading, because Apache ZooKeeper treats it as false.
         "DigestAuthenticationProvider.enabled=yes",
+        "allowSaslFailedClients=yes",
+        "client.portUnification=yes",
+        "portUnification=Yes",
+        "admin.portUnification=yes",
+        "snapshot.trust.empty=yes",
     ] {
         assert_rejected(line);
     }
-    let with_bom = [b"\xef\xbb\xbfenforce.auth.enabled=true\n", BASE.as_bytes()].concat();
-    let error = read_bytes(&with_bom).0.unwrap_err().to_string();
-    assert!(error.starts_with("line 1: enforce.auth.enabled"), "{error}");
 }
 
 #[test]

@@ -176,6 +176,19 @@ pub enum StorageError {
         /// The misplaced file.
         file: PathBuf,
     },
+    /// `dataLogDir` is set, but transaction logs are still in `dataDir`.
+    #[error(
+        "{} has transaction logs, but dataLogDir is set; move log.*, txnLogToken and \
+         txnLogWatermark from there to {}, or remove dataLogDir",
+        snap_dir.display(),
+        log_dir.display()
+    )]
+    LogsInDataDir {
+        /// The directory that has the logs.
+        snap_dir: PathBuf,
+        /// The directory in which they belong.
+        log_dir: PathBuf,
+    },
     /// A standalone server was given the directory of an ensemble member.
     #[error("{} belongs to an ensemble member, but this server is standalone", dir.display())]
     MemberDirectory {

@@ -115,17 +115,16 @@ fn check_no_misplaced_files(
     data_log_dir: &Path,
     is_same: bool,
 ) -> Result<(), StorageError> {
-    let reject = |dir: &Path, is_misplaced: fn(&str) -> bool| -> Result<(), StorageError> {
-        let listed = match disk.list(dir) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            listed => listed.map_err(StorageError::io("list", dir))?,
-        };
-        match listed.into_iter().find(|name| is_misplaced(name)) {
-            None => Ok(()),
-            Some(name) => Err(StorageError::MisplacedFile {
-                file: dir.join(name),
-            }),
-        }
+    let find = |dir: &Path, is_match: fn(&str) -> bool| match disk.list(dir) {
+        Ok(names) => Ok(names.into_iter().find(|name| is_match(name))),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(StorageError::io("list", dir)(error)),
+    };
+    let reject = |dir: &Path, is_misplaced| match find(dir, is_misplaced)? {
+        None => Ok(()),
+        Some(name) => Err(StorageError::MisplacedFile {
+            file: dir.join(name),
+        }),
     };
     let is_log = |name: &str| names::parse_log(name).is_some();
     let is_snapshot = |name: &str| names::parse_snapshot(name).is_some();
@@ -134,8 +133,12 @@ fn check_no_misplaced_files(
     reject(data_dir, is_either)?;
     if !is_same {
         reject(data_log_dir, is_either)?;
-        reject(&data_dir.join(VERSION_DIR), is_log)?;
-        reject(&data_log_dir.join(VERSION_DIR), is_snapshot)?;
+        let [snap_dir, log_dir] = [data_dir, data_log_dir].map(|dir| dir.join(VERSION_DIR));
+        // If the two keys are swapped, moving the logs would be the wrong advice.
+        reject(&log_dir, is_snapshot)?;
+        if find(&snap_dir, is_log)?.is_some() {
+            return Err(StorageError::LogsInDataDir { snap_dir, log_dir });
+        }
     }
     Ok(())
 }

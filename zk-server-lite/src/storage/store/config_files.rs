@@ -12,11 +12,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use zk_auth::text_file;
 use zk_proto::properties::{self, Property};
 use zk_proto::quorum::ServerId;
 use zk_zab::{MemberConfig, Membership, QuorumConfig};
 
-use crate::config::{UNLISTED_KEY, version_of};
+use crate::config::{UNLISTED_KEY, latin1, version_of};
 use crate::storage::format::{Disk, StorageError, exists, read_small_file};
 
 /// The file in the data directory that stands in for a `zoo.cfg` that cannot be replaced.
@@ -206,10 +207,10 @@ impl ConfigFiles {
         self.disk.sync_dir(dir.unwrap_or_else(|| Path::new(".")))
     }
 
-    /// Reads a file as ISO-8859-1, which preserves any other encoding when it is written back.
+    /// Reads a file as ISO-8859-1, which preserves UTF-8 too when it is written back.
     fn read(&self, path: &Path) -> io::Result<String> {
         let bytes = read_small_file(&*self.disk, path, usize::MAX)?;
-        Ok(bytes.into_iter().map(char::from).collect())
+        Ok(latin1(&text_file::decode_all(&bytes[..])?))
     }
 
     fn read_config(&self, path: &Path) -> io::Result<QuorumConfig> {
@@ -338,6 +339,20 @@ mod tests {
         // The mount does not outlast the crash, but the substitute stays in use.
         assert_eq!(start(&disk.crash(CrashMode::LoseAll)).1, (7, None));
         assert_eq!(disk.content(path).unwrap(), b"server.1=a:1:2");
+    }
+
+    #[test]
+    fn first_line_of_a_file_from_windows_is_replaced_like_the_others() {
+        for bytes in testkit::saved::on_windows("server.1=a:1:2\ntickTime=5\n") {
+            let (disk, path) = (MemoryDisk::new(), Path::new("/conf/zoo.cfg"));
+            disk.create_dir(Path::new("/conf")).unwrap();
+            disk.put(path, &bytes);
+            let config: QuorumConfig = "server.1=a:1:2\nversion=7".parse().unwrap();
+            let mut files = open(&disk, &mut config.clone().into());
+            files.set_committed(&config).unwrap();
+            let expected = b"tickTime=5\ndynamicConfigFile=/conf/zoo.cfg.dynamic.7\n";
+            assert_eq!(disk.content(path).unwrap(), expected);
+        }
     }
 
     #[test]

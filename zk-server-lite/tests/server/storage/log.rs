@@ -356,7 +356,10 @@ fn fs_d13_data_dir_holds_lock_persists_secret_and_rejects_misplaced_files() {
         );
         std::fs::remove_file(path).unwrap();
     };
-    assert_misplaced(snap_dir.join("log.5"));
+    std::fs::write(snap_dir.join("log.5"), b"").unwrap();
+    let error = DataDir::open(&RealDisk, &data, Some(&logs)).unwrap_err();
+    assert!(matches!(error, StorageError::LogsInDataDir { .. }));
+    std::fs::remove_file(snap_dir.join("log.5")).unwrap();
     assert_misplaced(log_dir.join("snapshot.5"));
     assert_misplaced(data.join("snapshot.0"));
     DataDir::open(&RealDisk, &data, Some(&logs)).unwrap();
