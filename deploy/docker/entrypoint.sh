@@ -25,6 +25,14 @@ ZOO_STANDALONE_ENABLED        standaloneEnabled         true     $boolean
 ZOO_ADMINSERVER_ENABLED       admin.enableServer        true     $boolean
 ZOO_4LW_COMMANDS_WHITELIST    4lw.commands.whitelist    srvr     [a-z*, ]+"
 
+# Prints the file $1 as zk-server reads it: without a byte order mark, and not in UTF-16.
+read_text() {
+    case $(head -c 2 "$1" | tr -d '\0') in
+        $'\xff\xfe' | $'\xfe\xff') iconv -f UTF-16 -t UTF-8 "$1" ;;
+        *) LC_ALL=C sed $'1s/^\xef\xbb\xbf//' "$1" ;;
+    esac
+}
+
 # Prints the value of the key that matches $1. As in zk-server, a flag overrides the configuration.
 get() {
     sed -nE "s/^[[:space:]]*(zookeeper\.)?$1[[:space:]]*[=: ][[:space:]]*//p" \
@@ -142,7 +150,7 @@ generate_config() {
 # The file overrides the variables, as in the official image. It may be left from an earlier setup.
 read_config() {
     local key entry remedy="remove the variable or the file"
-    config=$(<"$file") || fail "cannot read $file; make it readable for user $EUID"
+    config=$(read_text "$file") || fail "cannot read $file; make it readable for user $EUID"
     # shellcheck disable=SC2086
     [[ ! $ZOO_SERVERS || $(get dynamicConfigFile) ||
         $(member_ids "$config") == "$(member_ids "$(printf '%s\n' $ZOO_SERVERS)")" ]] ||
@@ -160,7 +168,7 @@ dynamic_ids() {
     [[ $(get reconfigEnabled) != [TtYy]* || ! -s $data_dir/reconfig.cfg ]] ||
         config+=$'\n'$(<"$data_dir/reconfig.cfg")
     dynamic=$(get dynamicConfigFile)
-    [[ ! -r $dynamic ]] || member_ids "$(<"$dynamic")"
+    [[ ! -r $dynamic ]] || member_ids "$(read_text "$dynamic")"
 }
 
 # Sets `id` and `ids`, and checks that they agree with each other and with the volume.
@@ -175,7 +183,8 @@ identify() {
         compgen -G "$data_dir/repair-keep-*" >/dev/null; then
         rm -f "$data_dir/myid" "$data_dir/has-peers"
     fi
-    [[ ! -s $data_dir/myid ]] || stored=$(head -n 1 "$data_dir/myid" | tr -d '[:space:]')
+    [[ ! -s $data_dir/myid ]] ||
+        stored=$(read_text "$data_dir/myid" | sed -n '/[^[:space:]]/{s/[[:space:]]//g;p;q}')
     id=${ZOO_MY_ID-$stored}
     [[ ${stored:-$id} == "$id" ]] ||
         fail "$data_dir belongs to member $stored, but ZOO_MY_ID is $id; mount the right volume," \
@@ -210,7 +219,7 @@ identify() {
 status() {
     local dynamic line port
     dynamic=$(get dynamicConfigFile)
-    [[ ! $dynamic ]] || config+=$'\n'$(<"$dynamic")
+    [[ ! $dynamic ]] || config+=$'\n'$(read_text "$dynamic")
     line=$(get "server\.$id") port=$(get clientPort)
     [[ $line != *\;* ]] || port=${line##*[;:]}
     zk -s "localhost:${port:-$(get secureClientPort)}" 4lw srvr | grep '^Mode: '
@@ -226,7 +235,7 @@ start() {
         touch "$data_dir/has-peers"
     fi
     if [[ ${ZK_SESSION_SECRET_FILE+set} ]]; then
-        { secret=$(cat "$ZK_SESSION_SECRET_FILE") && [[ $secret ]]; } ||
+        { secret=$(read_text "${ZK_SESSION_SECRET_FILE%$'\r'}") && [[ $secret ]]; } ||
             fail "ZK_SESSION_SECRET_FILE must name a readable file with the session secret"
         config+=$'\n\n'"zkServerLite.sessionSecret=$secret"
     fi

@@ -96,6 +96,9 @@ spec:
     start: 1
   # One member alone never becomes ready, so an ordered start would wait forever.
   podManagementPolicy: Parallel
+  # With Parallel, a rolling update can delete a pod while another is down; see ../README.md.
+  updateStrategy:
+    type: OnDelete
   selector:
     matchLabels:
       app.kubernetes.io/name: zk

@@ -78,14 +78,14 @@ tests:
               summary: The ensemble loses its quorum if one more voter fails.
 
   - name: ZooKeeperFrequentElections
-    interval: 1m
+    interval: 25s
     input_series:
       - series: election_time_count{job="zookeeper", instance="bad"}
-        values: 1+1x20
+        values: 1x20 2 3 4 5x30
       - series: election_time_count{job="zookeeper", instance="good"}
-        values: 1x5 2x15
+        values: 1x20 2 3 4x30
     alert_rule_test:
-      - eval_time: 15m
+      - eval_time: 16m
         alertname: ZooKeeperFrequentElections
         exp_alerts:
           - exp_labels: {job: zookeeper, instance: bad, severity: warning}
@@ -206,12 +206,12 @@ tests:
               summary: The server keeps rejecting connections; check maxClientCnxns.
 
   - name: ZooKeeperAuthenticationFailures
-    interval: 1m
+    interval: 14s
     input_series:
       - series: auth_failed_count{job="zookeeper", instance="bad"}
-        values: 0+5x20
+        values: 5x55 16x20
       - series: auth_failed_count{job="zookeeper", instance="good"}
-        values: 0+1x20
+        values: 5x55 15x20
     alert_rule_test:
       - eval_time: 15m
         alertname: ZooKeeperAuthenticationFailures

@@ -39,7 +39,8 @@ groups:
           summary: The ensemble loses its quorum if one more voter fails.
 
       - alert: ZooKeeperFrequentElections
-        expr: increase(election_time_count{job=~"zookeeper.*"}[15m]) > 3
+        # `increase` extrapolates, so three elections yield a little more than 3.
+        expr: increase(election_time_count{job=~"zookeeper.*"}[15m]) >= 4
         labels: {severity: warning}
         annotations:
           summary: The member took part in more than 3 elections in 15 minutes.
@@ -98,7 +99,7 @@ groups:
           summary: The server keeps rejecting connections; check maxClientCnxns.
 
       - alert: ZooKeeperAuthenticationFailures
-        expr: increase(auth_failed_count{job=~"zookeeper.*"}[5m]) > 10
+        expr: increase(auth_failed_count{job=~"zookeeper.*"}[5m]) >= 11
         labels: {severity: warning}
         annotations:
           summary: More than 10 client authentications failed in 5 minutes.

@@ -11,6 +11,7 @@ use tempfile::TempDir;
 use testkit::apache::Distribution;
 use testkit::ports::reserve_loopback_port;
 use testkit::process::Program;
+use testkit::saved;
 use testkit::wait::wait_until;
 
 use crate::support::{Process, ProcessOutput, assert_contains, expect_acquired, words, zk};
@@ -416,4 +417,34 @@ fn unit_passes_systemd_analyze() {
     let stderr = String::from_utf8_lossy(&output.stderr);
     let is_clean = output.status.success() && !stderr.contains("zk-server.service");
     assert!(is_clean, "{stderr}");
+}
+
+#[test]
+fn container_reads_files_that_were_saved_on_windows() {
+    let machine = Machine::new();
+    let config = machine.localize("dataDir=/data\nclientPort=2181\nclientPortAddress=127.0.0.1\n");
+    let secret = "/run/secrets/session-secret";
+    let files = [
+        ("/conf/zoo.cfg", &*config),
+        ("/data/myid", "\n1\n\n"),
+        (secret, "0123456789abcdef\n"),
+    ];
+    for encoding in 0..4 {
+        for (path, text) in files {
+            machine.write(path, "");
+            fs::write(machine.localize(path), &saved::on_windows(text)[encoding]).unwrap();
+        }
+        let vars = [("ZOO_MY_ID", "1"), ("ZK_SESSION_SECRET_FILE", secret)];
+        let _server = serve(machine.container(&vars));
+        machine.zk("create -s /n-").assert_status(0);
+    }
+}
+
+#[test]
+fn supervisors_neither_give_up_nor_take_the_quorum_away() {
+    let unit = read("systemd/zk-server.service");
+    assert_eq!(value(&unit, "\nRestart="), "always");
+    assert_eq!(value(&unit, "\nStartLimitIntervalSec="), "0");
+    let manifest = read("kubernetes/zookeeper.yaml");
+    assert_eq!(value(&manifest, "updateStrategy:\n"), "type: OnDelete");
 }
