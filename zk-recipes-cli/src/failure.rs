@@ -1,9 +1,11 @@
 //! The CLI's error type and exit statuses.
 
 use std::fmt::Display;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal as _, Write};
 
 use zk_client::{ErrorCode, ErrorKind, OpCode, Outcome};
+
+use crate::output::escape;
 
 /// The command failed.
 pub(crate) const EXIT_FAILURE: u8 = 1;
@@ -81,6 +83,16 @@ const SHELL_REPLACEMENTS: [(&str, &str); 2] = [
 const NO_CHROOT_MESSAGE: &str = "the chroot in -s or ZK_SERVERS does not exist (NoNode); connect \
     without the chroot to create it";
 
+/// What a failure means for the script that ran the command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FailureKind {
+    /// The command did its job. It answered "no", or printed its help.
+    Answer,
+    /// The state of the tree did not allow the request, as with `NodeExists` or `NoAuth`.
+    Refusal,
+    Other,
+}
+
 /// A command error, consisting of a one-line message and an exit status.
 #[derive(Debug)]
 pub(crate) struct Failure {
@@ -89,6 +101,7 @@ pub(crate) struct Failure {
     /// Additional context, printed after the message.
     notes: String,
     status: u8,
+    kind: FailureKind,
     /// Whether the command failed because the chroot node does not exist.
     is_chroot_missing: bool,
 }
@@ -109,6 +122,7 @@ impl Failure {
             message: Some(lines.join(" ")),
             notes: String::new(),
             status,
+            kind: FailureKind::Other,
             is_chroot_missing: false,
         }
     }
@@ -118,7 +132,7 @@ impl Failure {
     }
 
     pub(crate) fn no_node(path: &str) -> Self {
-        Self::new(format!("{path}: {NO_NODE_MESSAGE}"))
+        Self::new(format!("{path}: {NO_NODE_MESSAGE}")).with_kind(FailureKind::Refusal)
     }
 
     pub(crate) fn missing_chroot() -> Self {
@@ -152,6 +166,7 @@ impl Failure {
             message: None,
             notes: String::new(),
             status,
+            kind: FailureKind::Other,
             is_chroot_missing: false,
         }
     }
@@ -159,6 +174,27 @@ impl Failure {
     /// Returns the message, without its notes.
     pub(crate) fn message(&self) -> &str {
         self.message.as_deref().unwrap_or_default()
+    }
+
+    pub(crate) fn kind(&self) -> FailureKind {
+        self.kind
+    }
+
+    pub(crate) fn is_unreachable(&self) -> bool {
+        self.status == EXIT_UNREACHABLE
+    }
+
+    pub(crate) fn with_kind(mut self, kind: FailureKind) -> Self {
+        self.kind = kind;
+        self
+    }
+
+    /// Prefixes the message with what it is about.
+    pub(crate) fn with_context(mut self, context: impl Display) -> Self {
+        if let Some(message) = &mut self.message {
+            *message = format!("{context}: {message}");
+        }
+        self
     }
 
     /// Appends a note to the message.
@@ -206,19 +242,15 @@ impl Failure {
         self
     }
 
-    /// Prefixes the message with a script line number.
-    pub(crate) fn at_line(mut self, number: usize) -> Self {
-        if let Some(message) = &mut self.message {
-            *message = format!("line {number}: {message}");
-        }
-        self
-    }
-
     /// Prints the message to stderr and returns the exit status.
     pub(crate) fn report(&self) -> u8 {
         if let Some(message) = &self.message {
+            let mut line = format!("zk: {message}{}", self.notes);
+            if io::stderr().is_terminal() {
+                line = escape::name(&line);
+            }
             // `eprintln!` panics if stderr is closed, which would change the exit status.
-            drop(writeln!(io::stderr(), "zk: {message}{}", self.notes));
+            drop(writeln!(io::stderr(), "{line}"));
         }
         self.status
     }
@@ -268,7 +300,7 @@ impl From<zk_client::Error> for Failure {
                 },
             );
         }
-        match cli_message(&error) {
+        let failure = match cli_message(&error) {
             Some(message) => {
                 let prefix = error.path().filter(|path| !path.is_empty());
                 let prefix = prefix.map(|path| format!("{path}: ")).unwrap_or_default();
@@ -277,7 +309,16 @@ impl From<zk_client::Error> for Failure {
                     ..Self::new(format!("{prefix}{message}"))
                 }
             }
-            None => Self::new(error),
+            None => Self::new(&error),
+        };
+        let is_refusal = matches!(error.kind(), ErrorKind::Server(_))
+            && error.outcome() == Outcome::NotDone
+            && !error.is_transient()
+            && !failure.is_chroot_missing;
+        if is_refusal {
+            failure.with_kind(FailureKind::Refusal)
+        } else {
+            failure
         }
     }
 }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
+use zk_auth::text_file;
 
 use crate::failure::Failure;
 
@@ -21,7 +22,7 @@ const BUFFER_BYTES: usize = 64 << 10;
 /// The conventional file name for stdin or stdout.
 pub(crate) const STDIO_PATH: &str = "-";
 
-/// A reader that yields batches of lines, with the trailing `\n` removed.
+/// A reader that yields batches of lines, without their trailing LF or CRLF.
 pub(crate) struct LineReader {
     chunks: mpsc::Receiver<Vec<Bytes>>,
     /// The error that stopped the reader thread before EOF, if any.
@@ -44,14 +45,16 @@ impl LineReader {
                 Some(file) => Box::new(File::open(file)?),
                 None => Box::new(io::stdin().lock()),
             };
-            let mut source = BufReader::with_capacity(BUFFER_BYTES, source);
+            let mut source = BufReader::with_capacity(BUFFER_BYTES, text_file::decode(source));
             let mut chunk = Vec::new();
             loop {
                 let mut line = Vec::new();
                 if source.read_until(b'\n', &mut line)? == 0 {
                     return Ok(());
                 }
-                line.pop_if(|last| *last == b'\n');
+                if line.pop_if(|last| *last == b'\n').is_some() {
+                    line.pop_if(|last| *last == b'\r');
+                }
                 chunk.push(line.into());
                 // Send the chunk before a read that could block, so that complete lines are never
                 // delayed.

@@ -44,7 +44,8 @@ use std::time::Duration;
 
 use cli::arguments::{self, Invocation};
 use cli::complete;
-use failure::Failure;
+use cli::shell::script::Tolerance;
+use failure::{Failure, FailureKind};
 
 /// How long to wait at exit for writes that are still running on blocking threads.
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
@@ -62,11 +63,19 @@ fn parse_and_run() -> ExitCode {
         Ok(true) => return 0.into(),
         Err(failure) => return failure.report().into(),
     }
-    let result = match arguments::parse(std::env::args_os()) {
-        Ok(invocation) => run(invocation),
-        Err(failure) => Err(failure),
+    let invocation = match arguments::parse(std::env::args_os()) {
+        Ok(invocation) => invocation,
+        Err(failure) => return failure.report().into(),
     };
-    result.unwrap_or_else(|failure| failure.report()).into()
+    let tolerance = Tolerance::of(&invocation.command);
+    let (status, is_answer) = match run(invocation) {
+        Ok(status) => (status, false),
+        Err(failure) => (failure.report(), failure.kind() == FailureKind::Answer),
+    };
+    if std::env::var_os(values::SHELL_AUTH_VAR).is_some() {
+        return tolerance.subprocess_status(status, is_answer).into();
+    }
+    status.into()
 }
 
 /// Runs the command on a single-threaded runtime and returns the exit status.

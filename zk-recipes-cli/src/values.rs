@@ -1,11 +1,16 @@
 //! Parsers for option values that several commands share.
 
+use std::env::VarError;
 use std::time::Duration;
 
 use secrecy::{ExposeSecret as _, SecretString};
 use zk_client::Credentials;
 
 use crate::failure::Failure;
+
+/// The variable in which `zk shell` passes its credentials to a `zk` subprocess. It replaces
+/// `ZK_AUTH` there, and unlike that, must not reach the user's command.
+pub(crate) const SHELL_AUTH_VAR: &str = "ZK_SHELL_AUTH";
 
 /// Parses a duration such as `500ms`, `5s`, `1m30s` or `30d`.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
@@ -14,12 +19,24 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
 
 /// Parses `scheme:credentials` entries. Each value may contain several, one per line.
 pub(crate) fn parse_credentials(values: &[SecretString]) -> Result<Vec<Credentials>, Failure> {
-    let lines = values
-        .iter()
-        .flat_map(|value| value.expose_secret().lines());
-    lines
-        .map(|line| line.parse().map_err(Failure::usage))
-        .collect()
+    let mut credentials = Vec::new();
+    for value in values {
+        let parsed = zk_client::__private::parse_credentials(value.expose_secret());
+        credentials.extend(parsed.map_err(Failure::usage)?);
+    }
+    Ok(credentials)
+}
+
+/// Parses the credentials in the environment variable `name`, or returns `None` if it is not set.
+pub(crate) fn credentials_from_env(name: &str) -> Result<Option<Vec<Credentials>>, Failure> {
+    let parsed = match std::env::var(name) {
+        Ok(value) => parse_credentials(&[value.into()]),
+        Err(VarError::NotPresent) => return Ok(None),
+        Err(VarError::NotUnicode(_)) => Err(Failure::usage("the value is not valid UTF-8")),
+    };
+    parsed
+        .map(Some)
+        .map_err(|failure| failure.with_context(name))
 }
 
 #[cfg(test)]

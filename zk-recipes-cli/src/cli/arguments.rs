@@ -12,11 +12,11 @@ use secrecy::SecretString;
 use zk_client::ClientConfig;
 
 use crate::cli::dispatch::Command;
-use crate::failure::Failure;
+use crate::failure::{Failure, FailureKind};
 use crate::output::{Format, Output};
 use crate::redact::{HIDDEN, suggests_credentials};
 use crate::session::Session;
-use crate::values::{parse_credentials, parse_duration};
+use crate::values::{SHELL_AUTH_VAR, credentials_from_env, parse_credentials, parse_duration};
 
 pub(crate) mod help;
 mod suggestions;
@@ -178,9 +178,10 @@ fn session_settings(arguments: &Arguments, matches: &ArgMatches) -> Result<Clien
             .or(subcommand_servers);
         inner = command.subcommand();
     }
+    let shell_auth = credentials_from_env(SHELL_AUTH_VAR)?;
     // An option replaces its variables, even if they are invalid.
     let is_replaced = |name: &str| match name {
-        "ZK_AUTH" => !arguments.auth.is_empty(),
+        "ZK_AUTH" => !arguments.auth.is_empty() || shell_auth.is_some(),
         "ZK_SESSION_TIMEOUT" => arguments.session_timeout.is_some(),
         "ZK_SASL_USER"
         | "ZK_SASL_PASSWORD"
@@ -199,6 +200,7 @@ fn session_settings(arguments: &Arguments, matches: &ArgMatches) -> Result<Clien
         .or(config.servers);
     let session_timeout = arguments.session_timeout.or(config.session_timeout);
     config.session_timeout = session_timeout.or(Some(DEFAULT_SESSION_TIMEOUT));
+    config.auth.extend(shell_auth.unwrap_or_default());
     config.auth.extend(parse_credentials(&arguments.auth)?);
     if arguments.read_only {
         config.allow_read_only = Some(true);
@@ -284,7 +286,7 @@ fn add_servers_arg(command: clap::Command) -> clap::Command {
 fn clap_failure(error: &clap::Error, definition: &clap::Command) -> Failure {
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => match error.print() {
-            Ok(()) => Failure::silent(0),
+            Ok(()) => Failure::silent(0).with_kind(FailureKind::Answer),
             Err(error) => error.into(),
         },
         ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand | ErrorKind::MissingSubcommand => {

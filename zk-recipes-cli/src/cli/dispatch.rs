@@ -72,7 +72,7 @@ pub(crate) enum Command {
     Dump(data_files::Dump),
     Verify(data_files::Verify),
     Repair(data_files::Repair),
-    #[command(name = "4lw", alias = "word")]
+    #[command(name = "4lw")]
     FourLetterWord(four_letter_word::FourLetterWord),
     Status(status::Status),
     Top(top::Top),

@@ -7,4 +7,4 @@ pub(crate) mod arguments;
 pub(crate) mod complete;
 pub(crate) mod dispatch;
 mod setup;
-mod shell;
+pub(crate) mod shell;

@@ -53,7 +53,7 @@ use zk_client::Client;
 use zk_recipes::Guard;
 use zk_recipes::guard::{LockState, LossReason};
 
-use crate::failure::{EXIT_LOST, EXIT_NOT_ACQUIRED, Failure};
+use crate::failure::{EXIT_LOST, EXIT_NOT_ACQUIRED, Failure, FailureKind};
 use crate::output::{Output, View, view};
 use crate::session::Session;
 use crate::sys::{ProcessGroup, Signal};
@@ -167,6 +167,7 @@ impl HoldArguments {
         };
         let hint = self.wait_longer_hint();
         Failure::with_status(EXIT_NOT_ACQUIRED, format!("{path}: {cause}, or {hint}"))
+            .with_kind(FailureKind::Answer)
     }
 
     /// Returns a hint that tells the user how to make `zk` wait longer.

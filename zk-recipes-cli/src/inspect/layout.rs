@@ -158,7 +158,7 @@ fn is_lease(name: &str) -> bool {
     strip_sequence(name).is_some_and(|prefix| prefix.ends_with("lease-"))
 }
 
-fn strip_sequence(name: &str) -> Option<&str> {
+pub(crate) fn strip_sequence(name: &str) -> Option<&str> {
     let (prefix, digits) = name.split_at_checked(name.len().checked_sub(SEQUENCE_DIGITS)?)?;
     let is_number = digits.bytes().all(|digit| digit.is_ascii_digit());
     is_number.then_some(prefix)

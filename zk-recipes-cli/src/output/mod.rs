@@ -1,7 +1,8 @@
 //! Command output, as text or as one JSON value per line.
 //!
 //! Commands build a [`View`] and do not depend on the output format. The views are defined in
-//! [`view`], with one file per topic. Node data is written unmodified, byte for byte.
+//! [`view`], with one file per topic. Pipes and files get node data byte for byte, and a terminal
+//! gets it [escaped](escape).
 
 use std::fmt::Debug;
 use std::io::{self, IsTerminal, Write};
@@ -13,6 +14,7 @@ use serde_json::Value;
 
 use crate::sys;
 
+pub(crate) mod escape;
 pub(crate) mod progress;
 pub(crate) mod view;
 
@@ -34,22 +36,41 @@ pub(crate) trait View: Debug {
     /// Renders the view as text. The result ends with a newline unless it is raw node data.
     fn text(&self) -> Vec<u8>;
 
-    /// Renders the view as text with color highlighting, if the view supports it.
-    fn colored(&self) -> Vec<u8> {
-        self.text()
+    /// Renders the view as text for a terminal, in which the only escape sequences are our colors.
+    fn terminal_text(&self, _use_color: bool) -> String {
+        escape::data(&self.text())
     }
 
     /// Renders the view as JSON, which may include more detail than the text.
     fn json(&self) -> Value;
 }
 
+/// What a stream is connected to.
+#[derive(Clone, Copy, Debug)]
+enum Sink {
+    /// A pipe or a file.
+    Bytes,
+    Terminal {
+        use_color: bool,
+    },
+}
+
+impl Sink {
+    fn of(stream: &impl IsTerminal, use_color: impl FnOnce() -> bool) -> Self {
+        if stream.is_terminal() {
+            let use_color = use_color();
+            Self::Terminal { use_color }
+        } else {
+            Self::Bytes
+        }
+    }
+}
+
 /// A printer that renders views in the selected format.
 #[derive(Clone, Debug)]
 pub(crate) struct Output {
     format: Format,
-    /// Whether to use color. This is `true` if stdout is a terminal that supports color and the
-    /// user has not disabled color.
-    use_color: bool,
+    stdout: Sink,
     /// The width of each line drawn by the last call to [`refresh`](Self::refresh).
     frame_line_widths: Option<Vec<usize>>,
     /// Whether status lines are suppressed.
@@ -64,7 +85,7 @@ impl Output {
         let no_color = std::env::var_os("NO_COLOR").is_some_and(|set| !set.is_empty());
         Self {
             format,
-            use_color: io::stdout().is_terminal() && !no_color && sys::enable_ansi(),
+            stdout: Sink::of(&io::stdout(), || !no_color && sys::enable_ansi()),
             frame_line_widths: None,
             quiet,
             ensure_newline: false,
@@ -98,7 +119,7 @@ impl Output {
     /// Draws `view` over the previous frame. If the output cannot be redrawn, prints `view` as a
     /// separate block.
     pub(crate) fn refresh(&mut self, view: &dyn View) -> io::Result<()> {
-        let rendered = self.render_with_color(view, self.use_color);
+        let rendered = self.render(view);
         if !self.can_refresh_in_place() {
             let end: &[u8] = if self.format == Format::Text {
                 b"\n"
@@ -145,7 +166,7 @@ impl Output {
 
     /// Prints `view` to stdout and flushes it.
     pub(crate) fn print(&mut self, view: &dyn View) -> io::Result<()> {
-        let mut rendered = self.render_with_color(view, self.use_color);
+        let mut rendered = self.render(view);
         let ends_with_newline = rendered.last().is_none_or(|last| *last == b'\n');
         let mut out = io::stdout().lock();
         if !ends_with_newline && (self.ensure_newline || out.is_terminal()) {
@@ -163,8 +184,7 @@ impl Output {
     ///
     /// Not cancel safe. On drop, some of the output may have been written or may be written later.
     pub(crate) async fn print_async(&self, view: &dyn View) -> io::Result<()> {
-        self.write_async(self.render_with_color(view, self.use_color))
-            .await
+        self.write_async(self.render(view)).await
     }
 
     /// Like [`print_async`](Self::print_async), but prints several views with a single write.
@@ -174,7 +194,7 @@ impl Output {
     /// Not cancel safe. On drop, some of the output may have been written or may be written later.
     pub(crate) async fn print_all(&self, views: &[impl View]) -> io::Result<()> {
         let views = views.iter();
-        let rendered = views.flat_map(|view| self.render_with_color(view, self.use_color));
+        let rendered = views.flat_map(|view| self.render(view));
         self.write_async(rendered.collect()).await
     }
 
@@ -195,7 +215,7 @@ impl Output {
         if self.quiet {
             return;
         }
-        let line = self.render_with_color(view, false);
+        let line = self.render_for(view, Sink::of(&io::stderr(), || false));
         let write = tokio::task::spawn_blocking(move || io::stderr().write_all(&line));
         drop(tokio::time::timeout(STDERR_WRITE_TIMEOUT, write).await);
     }
@@ -203,34 +223,14 @@ impl Output {
     /// Renders `view` to bytes without printing it. The shell uses this to display events above the
     /// prompt.
     pub(crate) fn render(&self, view: &dyn View) -> Vec<u8> {
-        self.render_with_color(view, self.use_color)
+        self.render_for(view, self.stdout)
     }
 
-    fn render_with_color(&self, view: &dyn View, use_color: bool) -> Vec<u8> {
-        match self.format {
-            Format::Text if use_color => view.colored(),
-            Format::Text => view.text(),
-            Format::Json => {
-                let mut line = escape_controls(view.json().to_string()).into_bytes();
-                line.push(b'\n');
-                line
-            }
+    fn render_for(&self, view: &dyn View, sink: Sink) -> Vec<u8> {
+        match (self.format, sink) {
+            (Format::Text, Sink::Bytes) => view.text(),
+            (Format::Text, Sink::Terminal { use_color }) => view.terminal_text(use_color).into(),
+            (Format::Json, _) => escape::json(&format!("{}\n", view.json())).into(),
         }
     }
-}
-
-/// Escapes DEL and the C1 control characters, which JSON allows in strings but terminals interpret.
-fn escape_controls(json: String) -> String {
-    if !json.contains(char::is_control) {
-        return json;
-    }
-    let mut escaped = String::with_capacity(json.len());
-    for ch in json.chars() {
-        if ch.is_control() {
-            escaped.push_str(&format!("\\u{:04x}", u32::from(ch)));
-        } else {
-            escaped.push(ch);
-        }
-    }
-    escaped
 }

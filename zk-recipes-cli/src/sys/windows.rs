@@ -1,6 +1,8 @@
 //! Windows, where console events stand in for signals.
 
 use std::ffi::OsString;
+use std::fs::File;
+use std::os::windows::io::AsHandle as _;
 use std::path::{Path, PathBuf};
 use std::process::{ExitCode, ExitStatus};
 use std::task::{Context, Poll};
@@ -130,6 +132,16 @@ pub(crate) fn editor_command(editor: &str, file: &Path) -> Command {
     let mut command = Command::new("cmd");
     command.raw_arg(format!("/d /s /c \"{editor} \"{}\"\"", file.display()));
     command
+}
+
+/// Returns a handle to standard input that shares its position.
+pub(crate) fn stdin_file() -> io::Result<File> {
+    Ok(io::stdin().as_handle().try_clone_to_owned()?.into())
+}
+
+/// Does nothing, because a console delivers characters rather than bytes.
+pub(crate) fn discard_typed_input() -> io::Result<()> {
+    Ok(())
 }
 
 pub(crate) fn host_name() -> OsString {

@@ -61,14 +61,16 @@ fn shell_checks_the_chroot_for_each_command() {
     let fixture = Fixture::start();
     let addr = fixture.addr;
     let script = format!(
-        "sync /a\nconnect {addr}\ncreate /app\nconnect {addr}/app\ncreate /a\ndelete /a\n\
+        "connect {addr}\ncreate /app\nconnect {addr}/app\ncreate /a\ndelete /a\n\
          delete /\nsync /a\n"
     );
     let line = format!("-s {addr}/app shell");
     let output = fixture.zk_with_input(script.as_bytes(), &words(&line));
     output.assert_output(1, "/app\n/a\n");
+    output.assert_stderr_has("line 7: the chroot in");
+    let output = fixture.zk_with_input(b"sync /a\n", &words(&line));
     output.assert_stderr_has("line 1: the chroot in");
-    output.assert_stderr_has("line 8: the chroot in");
+    output.assert_error(1, "the script stopped");
 }
 
 #[test]

@@ -1,8 +1,9 @@
 //! Tests for `zk cp`, within one ensemble and between ensembles.
 
-use zk_client::{Acl, CreateMode, Id, Perms};
+use testkit::proxy::Proxy;
+use zk_client::{Acl, CreateMode, Id, OpCode, Perms};
 
-use crate::support::{Fixture, zk};
+use crate::support::{Fixture, Process, zk};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cp_preserves_acls_and_skips_ephemeral_nodes() {
@@ -224,7 +225,7 @@ fn cp_accepts_separate_credentials_for_target_ensemble() {
     ]);
     let to = target.addr.to_string();
     let copy = ["cp", "/app", "/eve/app", "--to", &to];
-    let rejected = source.zk(&[&copy[..], &["--auth", "digest:bob:secret"]].concat());
+    let rejected = source.zk(&[&copy[..], &["--to-auth", "digest:bob:secret"]].concat());
     let expected = "zk: /eve/app: permission denied (NoAuth); use --to-auth SCHEME:CREDENTIALS to authenticate as another user; nothing was written\n";
     rejected.assert_exit(1, expected);
     let eve = "digest:eve:other";
@@ -237,6 +238,32 @@ fn cp_accepts_separate_credentials_for_target_ensemble() {
     let mut command = zk(source.addr, &copy);
     let copied = command.env("ZK_TO_AUTH", eve).output().unwrap();
     assert_eq!(String::from_utf8(copied.stdout).unwrap(), "1 unchanged\n");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn credentials_of_first_ensemble_never_reach_the_second() {
+    let (source, target) = (Fixture::start(), Fixture::start());
+    source.run_ok("create /app x");
+    let proxy = Proxy::start(target.addr);
+    let to = proxy.addr().to_string();
+    let run = |name: &str, option: &[&str], variable: Option<&str>| {
+        let mut command = zk(
+            source.addr,
+            &[&[name, "/app", "--to", &to], option].concat(),
+        );
+        command.env("ZK_AUTH", "digest:bob:secret");
+        command.envs(variable.map(|value| ("ZK_TO_AUTH", value)));
+        Process::spawn(command).finish()
+    };
+    for name in ["cp", "diff"] {
+        run(name, &[], None).assert_error(2, "pass theirs in ZK_TO_AUTH or --to-auth");
+        run(name, &["--to-auth", ""], None).assert_exit(0, "");
+        run(name, &[], Some("")).assert_exit(0, "");
+        run(name, &[], Some("\r")).assert_exit(0, "");
+    }
+    assert_eq!(proxy.request_count(OpCode::AUTH), 0);
+    run("diff", &[], Some("digest:eve:other")).assert_exit(0, "");
+    assert_eq!(proxy.request_count(OpCode::AUTH), 1);
 }
 
 #[test]

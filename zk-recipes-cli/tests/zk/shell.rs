@@ -158,19 +158,22 @@ fn history_file_is_private_and_has_no_passwords() {
 #[test]
 fn passwords_do_not_appear_in_errors_or_history() {
     let fixture = Fixture::start();
-    let script = "addauth digest bob:hunter2\n\
-                  addauth digest bob hunter2\n\
-                  setAcl /a auth:bob:pass,hunter2:cdrwa\n\
-                  setAcl /a auth:bob:@hunter2\n\
-                  setAcl /a digets:bob:hunter2:r\n\
-                  setAcl /a -v auth:bob:hunter2:cdrwa\n\
-                  create /a some data auth:bob:hunter2:cdrwa\n\
-                  redo 0\n\
-                  history\n";
-    let output = fixture.zk_with_input(script.as_bytes(), &["shell"]);
-    assert_eq!(output.stderr.lines().count(), 6, "{}", output.stderr);
-    assert_contains(&output.stdout_text(), "8 - history");
-    let mut printed = output.stdout_text() + &output.stderr;
+    let script = "addauth digest bob:hunter2\nredo 0\nhistory\n";
+    let mut printed = fixture
+        .zk_with_input(script.as_bytes(), &["shell"])
+        .stdout_text();
+    assert_contains(&printed, "2 - history");
+    for line in [
+        "addauth digest bob hunter2",
+        "setAcl /a auth:bob:pass,hunter2:cdrwa",
+        "setAcl /a auth:bob:@hunter2",
+        "setAcl /a digets:bob:hunter2:r",
+        "setAcl /a -v auth:bob:hunter2:cdrwa",
+        "create /a some data auth:bob:hunter2:cdrwa",
+    ] {
+        let output = fixture.zk_with_input(line.as_bytes(), &["shell"]);
+        printed += &output.assert_stderr_starts("zk: line 1: ").stderr;
+    }
     for args in [
         &["--auth", "digest", "bob:hunter2", "ls", "/"][..],
         &["ls", "/", "digest:bob:hunter2"],
@@ -190,16 +193,17 @@ fn passwords_do_not_appear_in_errors_or_history() {
 fn cve_2016_5017_shell_handles_lines_of_any_length() {
     let fixture = Fixture::start();
     let long = "x".repeat(2 << 20);
-    let script = format!("{long}\nget /{long}\ncreate /a '{long}\ncreate /after\n");
-    let mut shell = zk(fixture.addr, &["shell"]);
     // Use files, because the errors would fill a pipe while the script is still being written.
     let dir = TempDir::new().unwrap();
     let (input, errors) = (dir.path().join("script"), dir.path().join("errors"));
-    std::fs::write(&input, script).unwrap();
-    shell.stdin(File::open(input).unwrap());
-    shell.stderr(File::create(errors).unwrap());
-    assert_eq!(shell.output().unwrap().status.code(), Some(2));
-    fixture.assert_prints("ls /", "after\nzookeeper\n");
+    for (line, status) in [("", 2), ("get /", 1), ("create /a '", 2), ("# ", 0)] {
+        std::fs::write(&input, format!("{line}{long}\n")).unwrap();
+        let mut shell = zk(fixture.addr, &["shell"]);
+        shell.stdin(File::open(&input).unwrap());
+        shell.stderr(File::create(&errors).unwrap());
+        assert_eq!(shell.output().unwrap().status.code(), Some(status));
+    }
+    fixture.assert_prints("ls /", "zookeeper\n");
 }
 
 #[test]
@@ -232,23 +236,55 @@ fn zkcli_script_produces_expected_output() {
 }
 
 #[test]
-fn script_stops_at_first_error_only_if_e_flag_is_set() {
+fn script_stops_at_a_refused_command_only_if_e_flag_is_set() {
     let fixture = Fixture::start();
     let script = b"get /a\ncreate /a\n";
     let output = fixture.zk_with_input(script, &["shell", "-e"]);
     output.assert_output(1, "");
     let output = fixture.zk_with_input(script, &["shell"]);
     output.assert_output(1, "/a\n");
-    let script = b"set /a --file -\nqueue /q put\nlock /l\nlock /l -- echo held\nnothing\n";
-    let output = fixture.zk_with_input(script, &["shell"]);
-    assert_eq!(output.stdout_text(), "held\n");
-    let stdin_errors: Vec<_> = output
-        .stderr
-        .lines()
-        .filter(|line| line.contains("standard input"))
-        .collect();
-    assert_eq!(stdin_errors.len(), 3, "{}", output.stderr);
-    output.assert_status(2);
+}
+
+#[test]
+fn script_cannot_share_stdin_with_a_command() {
+    let fixture = Fixture::start();
+    for line in ["set /a --file -", "queue /q put", "lock /l"] {
+        let output = fixture.zk_with_input(line.as_bytes(), &["shell"]);
+        output.assert_error(2, "standard input");
+    }
+    let output = fixture.zk_with_input(b"lock /l -- cat\nls /l\n", &["shell"]);
+    output.assert_output(0, "");
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs setsid")]
+fn line_that_is_not_utf8_is_discarded_and_the_session_stays() {
+    let (fixture, home) = (Fixture::start(), TempDir::new().unwrap());
+    fixture.run_ok("create /kept");
+    let mut terminal = start_shell(&fixture, &home);
+    terminal.send_keys("create -e /mine\r");
+    terminal.wait_for_text(") 1] ");
+    terminal.send_bytes(b"# \xff delete /kept\r");
+    terminal.wait_for_screen("a new prompt follows the error", |screen| {
+        let rest = screen.split_once("the line is not valid UTF-8");
+        rest.is_some_and(|(_, rest)| rest.contains(") 1] "))
+    });
+    terminal.send_keys("ls /\r");
+    terminal.wait_for_text("kept\nmine\n");
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs setsid")]
+fn error_stops_a_paste_but_not_a_terminal_without_line_editing() {
+    let (fixture, home) = (Fixture::start(), TempDir::new().unwrap());
+    fixture.run_ok("create /kept");
+    let mut terminal = start_shell(&fixture, &home);
+    terminal.send_keys("\x1b[200~connect a:b\rdelete /kept\x1b[201~\r");
+    terminal.wait_for_text("the rest of the pasted text was not run");
+
+    let mut terminal = Terminal::start(&fixture.sh("TERM=dumb exec \"$0\" shell"));
+    terminal.send_keys("typo\rls /\r");
+    terminal.wait_for_text("kept\nzookeeper");
 }
 
 /// Runs either shell with `script` as its input, and returns its stderr.
@@ -374,12 +410,11 @@ fn script_stops_when_no_server_is_reachable() {
     let mut shell = Process::spawn(shell);
     shell.write_stdin(b"ls /\nls /\n");
     let output = shell.finish();
-    let errors = output.assert_status(69).stderr.lines();
-    assert_eq!(errors.count(), 1, "{}", output.stderr);
+    output.assert_error(69, "the script stopped at line 1");
 }
 
 #[test]
-fn script_stops_if_stdout_is_closed_but_continues_after_invalid_utf8() {
+fn script_stops_if_stdout_is_closed() {
     let fixture = Fixture::start();
     fixture.zk_ok(&["create", "/a", "x"]);
     let mut shell = fixture.spawn_zk(&["shell"]);
@@ -390,11 +425,8 @@ fn script_stops_if_stdout_is_closed_but_continues_after_invalid_utf8() {
     assert_eq!(shell.finish().status, 141);
     fixture.assert_prints("ls", "a\nzookeeper\n");
 
-    let output = fixture.zk_with_input(
-        b"set /a caf\xe9\nset -v -1 /a y\nls -R -s -w /a\n",
-        &["shell"],
-    );
-    output.assert_error(2, "line 1: the line is not valid UTF-8");
+    let output = fixture.zk_with_input(b"set -v -1 /a y\nls -R -s -w /a\n", &["shell"]);
+    output.assert_exit(0, "");
     fixture.assert_prints("get /a", "y");
 }
 

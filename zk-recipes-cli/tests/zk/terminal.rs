@@ -72,9 +72,11 @@ impl Terminal {
     /// Sends `keys` as keyboard input. `\r` is Enter, `\t` is Tab, `\x03` is Ctrl-C, `\x04` is
     /// Ctrl-D and `\x1b[A` is the up arrow.
     pub(crate) fn send_keys(&mut self, keys: &str) {
-        self.master
-            .write_all(keys.as_bytes())
-            .expect("the pty is writable");
+        self.send_bytes(keys.as_bytes());
+    }
+
+    pub(crate) fn send_bytes(&mut self, bytes: &[u8]) {
+        self.master.write_all(bytes).expect("the pty is writable");
     }
 
     /// Waits until the screen contains `text`.

@@ -494,3 +494,28 @@ async fn sasl_credentials_come_from_variables_a_jaas_file_or_properties() {
         assert!(!output.stderr.contains("hunter"), "{}", output.stderr);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn properties_file_is_read_however_it_was_saved() {
+    let (certificates, fixture) = (Certificates::generate(), Fixture::start());
+    let proxy = TlsProxy::start(&certificates, &certificates.server(), fixture.addr).await;
+    let (dir, file) = write_config(&certificates, "");
+    let ca = dir.path().join("zürich.pem");
+    std::fs::copy(certificates.ca(), &ca).unwrap();
+    let text = std::fs::read_to_string(&file).unwrap();
+    let text = format!(
+        "{text}\nzookeeper.ssl.trustStore.location={}\n",
+        ca.display()
+    );
+    let run = |bytes: &[u8]| {
+        std::fs::write(&file, bytes).unwrap();
+        let args = ["--client-configuration", file.to_str().unwrap(), "ls", "/"];
+        Process::spawn(zk(proxy.addr(), &args)).finish()
+    };
+    for bytes in testkit::saved::on_windows(&text) {
+        run(&bytes).assert_output(0, "zookeeper\n");
+    }
+    run(&[b"# Z\xfcrich\n", text.as_bytes()].concat()).assert_output(0, "zookeeper\n");
+    let latin1 = run(b"zookeeper.ssl.keyStore.password=Z\xfcrich");
+    latin1.assert_error(2, "the value is not valid UTF-8");
+}

@@ -4,6 +4,7 @@ use std::net::TcpListener;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::process::{Command, Stdio};
 
+use testkit::saved;
 use zk_client::{Acl, CreateMode, Id, Perms};
 
 use crate::support::{Fixture, Process, zk};
@@ -198,8 +199,88 @@ fn import_fails_if_server_hides_password_hashes_in_existing_acl() {
 }
 
 #[test]
-fn import_of_empty_input_reports_no_nodes_created() {
-    assert_eq!(Fixture::start().zk_ok(&["import", "/a"]), "0 created\n");
+fn empty_input_is_refused() {
+    let fixture = Fixture::start();
+    for input in ["", "\r\n", "\u{feff}"] {
+        let output = fixture.zk_with_input(input.as_bytes(), &["import", "/a"]);
+        output.assert_error(1, "the input is empty");
+    }
+}
+
+#[test]
+fn truncated_file_writes_nothing_and_truncated_pipe_says_what_it_wrote() {
+    let fixture = Fixture::start();
+    fixture.run_ok("create -p /app/a/b");
+    let exported = fixture.run_ok("export /app");
+    let two_lines: String = exported.split_inclusive('\n').take(2).collect();
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for (text, error) in [
+        (two_lines.clone(), "its last record is missing"),
+        (two_lines.clone() + &exported, "its last record is missing"),
+        (exported[..exported.len() - 9].into(), "probably truncated"),
+    ] {
+        std::fs::write(&file, text).unwrap();
+        for input in ["", "<"] {
+            let script = format!("exec \"$0\" import /copy {input} {}", file.path().display());
+            let output = Process::spawn(fixture.sh(&script)).finish();
+            output.assert_error(1, error);
+            output.assert_stderr_ends("; nothing was written\n");
+        }
+    }
+    fixture.assert_prints("ls /", "app\nzookeeper\n");
+
+    let import = |text: &str| fixture.zk_with_input(text.as_bytes(), &["import", "/copy"]);
+    let advice = "set \"export_start\" to false in line 1; 2 nodes were written\n";
+    import(&two_lines).assert_error(1, advice);
+    let edited = two_lines.replace("\"export_start\":true", "\"export_start\":false");
+    import(&edited).assert_output(0, "2 unchanged\n");
+}
+
+#[test]
+fn export_is_imported_however_it_was_saved() {
+    let fixture = Fixture::start();
+    fixture.run_ok("create -p /app/city Zürich");
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for bytes in saved::on_windows(&fixture.run_ok("export /app")) {
+        std::fs::write(&file, bytes).unwrap();
+        let script = format!("exec \"$0\" import /copy < {}", file.path().display());
+        let output = Process::spawn(fixture.sh(&script)).finish();
+        output.assert_output(0, "2 created\n");
+        fixture.assert_prints("get /copy/city", "Zürich");
+        fixture.run_ok("deleteall /copy");
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn file_under_dev_is_replaced_but_a_descriptor_is_appended_to() {
+    let fixture = Fixture::start();
+    let exported = fixture.run_ok("export /");
+    let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+    let (file, link) = (dir.path().join("export"), dir.path().join("link"));
+    for _ in 0..2 {
+        fixture.zk_ok(&["export", "/", file.to_str().unwrap()]);
+        assert_eq!(std::fs::read_to_string(&file).unwrap(), exported);
+        assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+        std::fs::set_permissions(&file, PermissionsExt::from_mode(0o644)).unwrap();
+    }
+    symlink("/dev/stdout", &link).unwrap();
+    let link = link.to_str().unwrap();
+    for stream in [
+        "/dev/stdout",
+        "/dev/stderr",
+        "/dev/fd/1",
+        "/proc/self/fd/1",
+        link,
+    ] {
+        std::fs::write(&file, "before\n").unwrap();
+        let script = format!("exec \"$0\" export / {stream} >> {} 2>&1", file.display());
+        Process::spawn(fixture.sh(&script))
+            .finish()
+            .assert_status(0);
+        let written = std::fs::read_to_string(&file).unwrap();
+        assert_eq!(written, format!("before\n{exported}"), "{stream}");
+    }
 }
 
 /// The export's temporary file must not overwrite an existing file, including the temporary file of

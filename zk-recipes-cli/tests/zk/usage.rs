@@ -42,7 +42,7 @@ fn usage_errors_suggest_correct_command() {
         ),
         (
             "queue take /a",
-            "the path goes before the subcommand: zk queue /a put|take|peek",
+            "the path goes before the subcommand: zk queue /a put|take|peek|retry",
         ),
         (
             "set /a hello world",

@@ -385,3 +385,18 @@ async fn simple_queue_item_is_not_lost_if_signal_arrives_during_delete() {
         output.stderr
     );
 }
+
+#[test]
+fn put_reads_lines_however_they_were_saved_but_create_keeps_every_byte() {
+    let fixture = Fixture::start();
+    for input in testkit::saved::on_windows("job-1\nZürich\n") {
+        let put = fixture.zk_with_input(&input, &["queue", "/a", "put"]);
+        put.assert_exit(0, "");
+        fixture.assert_prints("queue /a take --count 2", "job-1\nZürich\n");
+        fixture.assert_prints("ls /a", "");
+        let create = fixture.zk_with_input(&input, &["create", "/b", "--file", "-"]);
+        create.assert_exit(0, "");
+        assert_eq!(fixture.run("get /b").stdout, input);
+        fixture.run_ok("delete /b");
+    }
+}

@@ -105,7 +105,7 @@ fn reconfig_rejects_invalid_options_and_file_without_members() {
     let fixture = Fixture::start();
     let dir = tempfile::TempDir::new().unwrap();
     let file = dir.path().join("zoo.cfg");
-    std::fs::write(&file, "tickTime=2000\n").unwrap();
+    std::fs::write(&file, "# No members.\nversion=1\n").unwrap();
     let rejected = fixture.zk(&["reconfig".as_ref(), "-file".as_ref(), file.as_os_str()]);
     rejected.assert_error(2, "contains no server.N lines");
     for args in [

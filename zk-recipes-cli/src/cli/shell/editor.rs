@@ -4,6 +4,7 @@
 //! events can be printed above the prompt.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc as blocking;
 
@@ -32,8 +33,11 @@ pub(super) enum EditorInput {
     Line(String),
     /// The user discarded the line with Ctrl-C.
     Interrupted,
+    /// The line was discarded, because it had a byte that is not UTF-8.
+    NotUtf8,
     /// The user pressed Ctrl-D, or the terminal was closed.
     Eof,
+    Failed(ReadlineError),
 }
 
 /// A request for the editor thread to read a line.
@@ -87,7 +91,15 @@ impl Editor {
                         EditorInput::Line(text)
                     }
                     Err(ReadlineError::Interrupted) => EditorInput::Interrupted,
-                    Err(_) => EditorInput::Eof,
+                    Err(ReadlineError::Eof) => EditorInput::Eof,
+                    Err(ReadlineError::Io(error)) if error.kind() == ErrorKind::InvalidData => {
+                        // The rest of the line must not run as a command of its own.
+                        match sys::discard_typed_input() {
+                            Ok(()) => EditorInput::NotUtf8,
+                            Err(error) => EditorInput::Failed(error.into()),
+                        }
+                    }
+                    Err(error) => EditorInput::Failed(error),
                 };
                 // The receiver is gone if the shell is exiting.
                 let _ = request.reply_tx.send(input);

@@ -11,6 +11,7 @@
 
 mod editor;
 pub(crate) mod line;
+pub(crate) mod script;
 mod tokenizer;
 
 use std::io::{self, IsTerminal as _, Write as _};
@@ -25,19 +26,23 @@ use tokio::task::{AbortHandle, LocalSet};
 use zk_client::{Client, ClientConfig, SessionState};
 
 use crate::cli::dispatch::{Command, TerminalUse};
-use crate::failure::{EXIT_BROKEN_PIPE, EXIT_SIGNAL_BASE, EXIT_UNREACHABLE, Failure};
+use crate::failure::{EXIT_BROKEN_PIPE, EXIT_SIGNAL_BASE, Failure};
 use crate::input::LineReader;
 use crate::output::{Output, view};
 use crate::session::Session;
 use crate::sys::{self, Signal, SignalStream, TerminalGuard};
+use crate::values::SHELL_AUTH_VAR;
 use crate::watches::{Notifier, Watches};
 use editor::{Editor, EditorInput};
 #[cfg(test)]
 pub(crate) use line::definition;
 use line::{Line, Switch};
+use script::Tolerance;
 
 const GREETING: &str =
     "Type `help` to list commands. Tab completes commands and paths; Ctrl-D exits.";
+const NOT_UTF8_MESSAGE: &str =
+    "the line is not valid UTF-8, so it was discarded; use --file to read binary data from a file";
 /// How long to wait for the initial connection, so that the first prompt can show CONNECTED.
 const INITIAL_CONNECT_WAIT: Duration = Duration::from_secs(1);
 /// The number of lines that `history` lists, as in `zkCli.sh`.
@@ -55,10 +60,13 @@ const EXIT_INTERRUPTED: u8 = EXIT_SIGNAL_BASE + 2;
 /// nodes last until the shell exits and watch events are printed as they arrive. On a terminal, Tab
 /// completes commands and paths. If standard input is not a terminal, the shell reads a script from
 /// it, and the first line that fails determines the exit status.
+///
+/// An error stops a script, unless a server has refused one of zkCli.sh's own commands. A negative
+/// answer, as from grep, diff or lock --try, is not an error.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment, after_help = "Example: zk shell < script")]
 pub(crate) struct Shell {
-    /// Exit at the first line that fails
+    /// Exit at the first line whose status is not 0
     #[arg(short = 'e', long)]
     stop: bool,
 }
@@ -102,6 +110,8 @@ struct Repl {
 enum LineOutcome {
     /// Continue with the next line. Contains the exit status of the line that just ran.
     Continue(u8),
+    /// The line failed with this status, in a way that stops a [`script`].
+    Failed(u8),
     Quit,
 }
 
@@ -157,15 +167,34 @@ impl Repl {
             let text = match editor.read_line(self.prompt(&client), client).await {
                 EditorInput::Line(text) => text,
                 EditorInput::Interrupted => continue,
-                EditorInput::Eof => return Ok(0),
-            };
-            // Pasted text can contain several lines.
-            for line in text.lines() {
-                match self.run_line(line, |failure| failure).await {
-                    LineOutcome::Continue(status) if stop_on_error && status != 0 => {
+                EditorInput::NotUtf8 => {
+                    let status = Failure::usage(NOT_UTF8_MESSAGE).report();
+                    if stop_on_error {
                         return Ok(status);
                     }
-                    LineOutcome::Continue(_) => {}
+                    continue;
+                }
+                EditorInput::Eof => return Ok(0),
+                EditorInput::Failed(error) => {
+                    let message = format!("failed to read from the terminal: {error}");
+                    return Err(Failure::new(message));
+                }
+            };
+            // Pasted text can contain several lines, which stop as a script does.
+            let mut lines = text.lines().peekable();
+            while let Some(line) = lines.next() {
+                match self.run_line(line.as_bytes(), None).await {
+                    LineOutcome::Continue(0) => {}
+                    LineOutcome::Continue(status) | LineOutcome::Failed(status)
+                        if stop_on_error =>
+                    {
+                        return Ok(status);
+                    }
+                    LineOutcome::Failed(_) if lines.peek().is_some() => {
+                        Failure::new("the rest of the pasted text was not run").report();
+                        break;
+                    }
+                    LineOutcome::Continue(_) | LineOutcome::Failed(_) => {}
                     LineOutcome::Quit => return Ok(0),
                 }
             }
@@ -180,6 +209,8 @@ impl Repl {
     ) -> Result<u8, Failure> {
         let mut lines = LineReader::open(None)?;
         let (mut number, mut first_failure) = (0, 0);
+        // Someone at a terminal without line editing sees each error before typing the next line.
+        let is_typed = io::stdin().is_terminal();
         let print_events = async {
             while let Some(event) = events.recv().await {
                 write_stdout(&event)?;
@@ -194,29 +225,22 @@ impl Repl {
                 }
                 for line in batch {
                     number += 1;
-                    let outcome = match str::from_utf8(&line) {
-                        Ok(text) => self.run_line(text, |failure| failure.at_line(number)).await,
-                        Err(_) => {
-                            let message = "the line is not valid UTF-8; use --file to read binary \
-                                data from a file";
-                            LineOutcome::Continue(Failure::usage(message).at_line(number).report())
-                        }
-                    };
+                    let outcome = self.run_line(&line, Some(number)).await;
                     // Let events triggered by this line print before the next line runs.
                     tokio::task::yield_now().await;
-                    let LineOutcome::Continue(status) = outcome else {
+                    let (status, is_error) = match outcome {
+                        LineOutcome::Continue(status) => (status, false),
+                        LineOutcome::Failed(status) => (status, true),
+                        LineOutcome::Quit => break 'lines,
+                    };
+                    if first_failure == 0 {
+                        first_failure = status;
+                    }
+                    if stop_on_error && status != 0 || status == EXIT_BROKEN_PIPE {
                         break 'lines;
-                    };
-                    first_failure = if first_failure == 0 {
-                        status
-                    } else {
-                        first_failure
-                    };
-                    // Always stop if no server is reachable. Later lines would either fail too, or
-                    // run without the changes that this line should have made.
-                    if stop_on_error && status != 0
-                        || [EXIT_UNREACHABLE, EXIT_BROKEN_PIPE].contains(&status)
-                    {
+                    }
+                    if is_error && !is_typed {
+                        Failure::new(format!("the script stopped at line {number}")).report();
                         break 'lines;
                     }
                 }
@@ -298,50 +322,66 @@ impl Repl {
         format!("[zk: {servers}({state}) {}] ", self.history.len())
     }
 
-    /// Runs one line and prints the error if it fails.
-    async fn run_line(
-        &mut self,
-        text: &str,
-        add_location: impl FnOnce(Failure) -> Failure,
-    ) -> LineOutcome {
-        let result = self.eval(text).await;
-        result.unwrap_or_else(|failure| {
-            LineOutcome::Continue(
-                add_location(
-                    failure
-                        .with_chroot_hint(self.session.create_chroot_command())
-                        .for_shell(),
-                )
-                .report(),
-            )
-        })
+    /// Runs one line and prints the error if it fails. `number` is its line number in a script.
+    async fn run_line(&mut self, line: &[u8], number: Option<usize>) -> LineOutcome {
+        if line::is_blank_or_comment(&String::from_utf8_lossy(line)) {
+            return LineOutcome::Continue(0);
+        }
+        let (result, tolerance) = match self.parse(line) {
+            Ok((Line::Quit, _)) => return LineOutcome::Quit,
+            Ok((line, output)) => {
+                let tolerance = match &line {
+                    Line::Command(command) => Tolerance::of(command),
+                    _ => Tolerance::default(),
+                };
+                (self.eval(line, output).await, tolerance)
+            }
+            Err(failure) => (Err(failure), Tolerance::default()),
+        };
+        let may_continue = tolerance.allows(&result);
+        let status = result.unwrap_or_else(|failure| {
+            let create_chroot = self.session.create_chroot_command();
+            let failure = failure.with_chroot_hint(create_chroot).for_shell();
+            match number {
+                Some(number) => failure.with_context(format!("line {number}")).report(),
+                None => failure.report(),
+            }
+        });
+        if may_continue {
+            LineOutcome::Continue(status)
+        } else {
+            LineOutcome::Failed(status)
+        }
     }
 
-    async fn eval(&mut self, text: &str) -> Result<LineOutcome, Failure> {
-        if line::is_blank_or_comment(text) {
-            return Ok(LineOutcome::Continue(0));
-        }
+    /// Adds a line to the history and parses it. A `redo` is replaced by the line that it names.
+    fn parse(&mut self, line: &[u8]) -> Result<(Line, Output), Failure> {
+        let text = str::from_utf8(line).map_err(|_| Failure::usage(NOT_UTF8_MESSAGE))?;
         let number = self.history.len();
         self.history.push(text.trim().to_owned());
-        let (mut parsed, mut output) = line::parse(text, &self.output)?;
-        if let Line::Redo { number: earlier } = parsed {
-            let earlier_line = self.history[..number].get(earlier);
-            let earlier_line = earlier_line.ok_or_else(|| {
-                Failure::usage(format!(
-                    "no line {earlier} in the history; use `history` to list the line numbers"
-                ))
-            })?;
-            let earlier_line = earlier_line.clone();
-            self.history[number].clone_from(&earlier_line);
-            (parsed, output) = line::parse(&earlier_line, &self.output)?;
-        }
-        let status = match parsed {
+        let (parsed, output) = line::parse(text, &self.output)?;
+        let Line::Redo { number: earlier } = parsed else {
+            return Ok((parsed, output));
+        };
+        let earlier_line = self.history[..number].get(earlier).ok_or_else(|| {
+            Failure::usage(format!(
+                "no line {earlier} in the history; use `history` to list the line numbers"
+            ))
+        })?;
+        self.history[number] = earlier_line.clone();
+        line::parse(&self.history[number], &self.output)
+    }
+
+    /// Runs the latest line in the history, and returns its exit status.
+    async fn eval(&mut self, line: Line, mut output: Output) -> Result<u8, Failure> {
+        let number = self.history.len() - 1;
+        let status = match line {
             // A successful `redo` is replaced in the history by the line it reran, so this arm is
             // only reached when redoing a `redo` that failed.
             Line::Redo { .. } => {
                 return Err(Failure::usage("cannot redo a line that is itself a redo"));
             }
-            Line::Quit => return Ok(LineOutcome::Quit),
+            Line::Quit => 0,
             Line::Command(command) => self.run_command(command, number, &mut output).await?,
             Line::Connect { servers } => {
                 self.connect(servers).await?;
@@ -372,7 +412,7 @@ impl Repl {
                 0
             }
         };
-        Ok(LineOutcome::Continue(status))
+        Ok(status)
     }
 
     /// Starts a new session that connects to `servers`. Existing credentials are discarded, because
@@ -441,8 +481,12 @@ impl Repl {
         process
             .env("ZK_SERVERS", settings.servers.unwrap_or_default())
             // Pass credentials in the environment, because other users can see the command line.
-            .env("ZK_AUTH", credentials.join("\n"))
+            .env(SHELL_AUTH_VAR, credentials.join("\n"))
             .args(output.to_args());
+        if self.settings.auth.is_empty() {
+            // After `connect`, the user's command must not send these to the new servers either.
+            process.env_remove("ZK_AUTH");
+        }
         if let Some(file) = &settings.client_configuration {
             // The variable reaches the subprocess's children, and the option overrides `ZK_TLS_*`.
             process.env("ZK_CLIENT_CONFIGURATION", file);

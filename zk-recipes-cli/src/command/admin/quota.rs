@@ -9,7 +9,7 @@ use zk_client::__private::ClientExt as _;
 use zk_client::{Client, ErrorCode};
 use zk_proto::quota::{LIMITS_NODE, QUOTA_ROOT, STATS_NODE, StatsTrack, quota_node_path};
 
-use crate::failure::Failure;
+use crate::failure::{Failure, FailureKind};
 use crate::output::{Output, view};
 use crate::session::Session;
 
@@ -67,7 +67,7 @@ impl SetQuota {
                  remove it first",
                 self.path
             );
-            return Err(Failure::new(message));
+            return Err(Failure::new(message).with_kind(FailureKind::Refusal));
         }
         let set = |limits: StatsTrack| StatsTrack {
             count: self.nodes.unwrap_or(limits.count),
@@ -314,7 +314,8 @@ impl<'a> QuotaTarget<'a> {
         let failure = Failure::new(format!(
             "{}: the node has no quota; use `setquota` to set one",
             self.path
-        ));
+        ))
+        .with_kind(FailureKind::Refusal);
         Ok(match self.find_ancestor_quota().await? {
             Some(ancestor) => failure.with_note(format!(
                 "it counts toward the quota of its ancestor {ancestor}"

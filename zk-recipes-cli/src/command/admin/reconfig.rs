@@ -1,8 +1,10 @@
 //! The `reconfig` command, which changes the membership of a running ensemble.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args};
+use zk_auth::text_file;
+use zk_proto::properties::{self, Property};
 
 use crate::failure::Failure;
 use crate::output::{Output, view};
@@ -96,14 +98,38 @@ impl Reconfig {
     }
 }
 
-/// Reads the membership lines of a configuration file and joins them with commas.
-fn read_servers(file: &PathBuf) -> Result<String, Failure> {
-    let text = std::fs::read_to_string(file).map_err(|error| {
+/// Reads the membership lines of a dynamic configuration file and joins them with commas.
+///
+/// Any other line is an error, because skipping a misspelled one would remove that member.
+fn read_servers(file: &Path) -> Result<String, Failure> {
+    let text = text_file::read_lossy(file).map_err(|error| {
         let file = file.display();
         Failure::new(format!("failed to read {file}: {error}"))
     })?;
-    let lines = text.lines().map(str::trim);
-    let servers: Vec<_> = lines.filter(|line| is_config_line(line)).collect();
+    let invalid = |problem: String| {
+        Failure::usage(format!(
+            "{}: {problem}; nothing was changed",
+            file.display()
+        ))
+    };
+    let properties = properties::parse(&text).map_err(|error| invalid(error.to_string()))?;
+    let mut servers = Vec::new();
+    for (index, Property { line, key, value }) in properties.iter().enumerate() {
+        if key == "version" {
+            continue;
+        }
+        // Omit the line, because a zoo.cfg can contain passwords.
+        if !is_config_line(key) {
+            return Err(invalid(format!(
+                "line {line}: expected server.N, group.N, weight.N or version, in lower case"
+            )));
+        }
+        if let Some(first) = properties[..index].iter().find(|other| other.key == *key) {
+            let first = first.line;
+            return Err(invalid(format!("line {line}: {key} repeats line {first}")));
+        }
+        servers.push(format!("{key}={}", value.trim()));
+    }
     if servers.is_empty() {
         let message =
             "contains no server.N lines; specify the file that lists the ensemble members";
@@ -121,11 +147,36 @@ mod tests {
         let expected = "server.1=a:1:2;3,group.1=1,weight.1=2";
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, expected.replace(',', "\n") + "\nversion=1a").unwrap();
-        assert_eq!(
-            read_servers(&file.path().to_owned()).ok().unwrap(),
-            expected
-        );
+        assert_eq!(read_servers(file.path()).ok().unwrap(), expected);
         let members = ["1=a:1:2;3", "group.1=1", "weight.1=2"].map(String::from);
         assert_eq!(format_servers(&members), expected);
+    }
+
+    #[test]
+    fn file_is_read_however_it_was_saved() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let text = "\u{feff}server.1=a:1:2 \r\n\r\n# Zürich\r\n  server.2 = b:1:2\r\n";
+        let utf16 = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let latin1 = b"# Z\xfcrich\nserver.1=a:1:2\nserver.2=b:1:2".to_vec();
+        for bytes in [text.into(), utf16, latin1] {
+            std::fs::write(&file, bytes).unwrap();
+            let servers = read_servers(file.path()).unwrap();
+            assert_eq!(servers, "server.1=a:1:2,server.2=b:1:2");
+        }
+    }
+
+    #[test]
+    fn line_that_would_drop_a_member_is_refused() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for line in [
+            "Server.2=b:1:2",
+            "2=b:1:2",
+            "sever.2=b:1:2",
+            "server.1=b:1:2",
+        ] {
+            std::fs::write(&file, format!("server.1=a:1:2\n{line}")).unwrap();
+            let failure = read_servers(file.path()).unwrap_err();
+            assert!(failure.message().contains("line 2: "), "{failure:?}");
+        }
     }
 }

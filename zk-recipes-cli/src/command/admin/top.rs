@@ -37,7 +37,6 @@ pub(crate) struct Top {
     /// Time between updates
     #[arg(
         long,
-        alias = "every",
         value_name = "DURATION",
         value_parser = parse_duration,
         default_value = "2s"

@@ -12,6 +12,7 @@ use crate::failure::Failure;
 use crate::output::{Output, view};
 use crate::session::Session;
 use crate::sys::{self, Signal};
+use crate::values::SHELL_AUTH_VAR;
 
 /// Edit a node's data in a text editor
 ///
@@ -167,7 +168,8 @@ async fn run_editor(file: &Path) -> Result<(), Failure> {
     // Catch Ctrl-C and Ctrl-\, which are meant for the editor. They would otherwise kill `zk` and
     // leave the editor running.
     let signal_handlers = [Signal::SIGINT, Signal::SIGQUIT].map(sys::listen);
-    let result = sys::editor_command(&editor, file).status().await;
+    let mut command = sys::editor_command(&editor, file);
+    let result = command.env_remove(SHELL_AUTH_VAR).status().await;
     drop(signal_handlers);
     match result {
         Ok(status) if status.success() => Ok(()),

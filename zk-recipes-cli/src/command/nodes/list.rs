@@ -4,7 +4,7 @@ use clap::Args;
 use zk_client::Client;
 
 use super::walk::{Node, Walk};
-use crate::failure::{EXIT_FAILURE, Failure};
+use crate::failure::{EXIT_FAILURE, Failure, FailureKind};
 use crate::output::Output;
 use crate::output::view::{self, Tree};
 use crate::session::Session;
@@ -123,12 +123,12 @@ async fn read_tree(client: &Client, root: &str) -> Result<(Tree, Result<(), Fail
         }
         let Some(Node { path, .. }) = node else {
             let walk_result = if walk.has_skipped {
-                Err(Failure::silent(EXIT_FAILURE))
+                Err(Failure::silent(EXIT_FAILURE).with_kind(FailureKind::Refusal))
             } else {
                 Ok(())
             };
             return if stack.is_empty() {
-                Err(Failure::silent(EXIT_FAILURE))
+                Err(Failure::silent(EXIT_FAILURE).with_kind(FailureKind::Refusal))
             } else {
                 Ok((stack.remove(0), walk_result))
             };

@@ -1,14 +1,12 @@
 //! The `--to` and `--to-auth` options of commands that work across two ensembles.
 
-use std::env::VarError;
-
 use clap::Args;
 use secrecy::SecretString;
 
 use crate::command::admin::four_letter_word::wait_for_tls_failure;
 use crate::failure::Failure;
 use crate::session::Session;
-use crate::values::parse_credentials;
+use crate::values::{credentials_from_env, parse_credentials};
 
 #[derive(Debug, Args)]
 pub(super) struct TargetEnsemble {
@@ -19,7 +17,7 @@ pub(super) struct TargetEnsemble {
     ///
     /// Repeat the option to add more credentials, or put one entry per line in ZK_TO_AUTH.
     ///
-    /// Without --to-auth or ZK_TO_AUTH, both ensembles use the same credentials.
+    /// One of the two is required if the first ensemble has credentials. An empty value means none.
     #[arg(long, value_name = "SCHEME:CREDENTIALS", requires = "others")]
     to_auth: Vec<SecretString>,
 }
@@ -49,18 +47,18 @@ impl TargetEnsemble {
         let Some(servers) = &self.servers else {
             return Ok(None);
         };
-        let auth = match std::env::var("ZK_TO_AUTH") {
-            Ok(lines) if self.to_auth.is_empty() => parse_credentials(&[lines.into()])?,
-            // Ignoring the variable would send the first ensemble's credentials to the second.
-            Err(VarError::NotUnicode(_)) if self.to_auth.is_empty() => {
-                return Err(Failure::usage("ZK_TO_AUTH: the value is not valid UTF-8"));
-            }
-            _ => parse_credentials(&self.to_auth)?,
-        };
-        Ok(Some(if auth.is_empty() {
-            session.with_servers(servers)
+        let auth = if self.to_auth.is_empty() {
+            credentials_from_env("ZK_TO_AUTH")?
         } else {
-            session.with_servers_and_auth(servers, auth)
-        }))
+            Some(parse_credentials(&self.to_auth)?)
+        };
+        if auth.is_none() && !session.settings().auth.is_empty() {
+            return Err(Failure::usage(
+                "the first ensemble's credentials are not sent to the --to servers; pass theirs in \
+                 ZK_TO_AUTH or --to-auth, or an empty value for none",
+            ));
+        }
+        let auth = auth.unwrap_or_default();
+        Ok(Some(session.with_servers_and_auth(servers, auth)))
     }
 }

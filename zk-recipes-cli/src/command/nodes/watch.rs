@@ -5,7 +5,7 @@
 
 use clap::{Args, ValueEnum};
 
-use crate::failure::Failure;
+use crate::failure::{Failure, FailureKind};
 use crate::output::{Output, view};
 use crate::session::Session;
 use crate::watches::{WatchKind, add_persistent_watch, event_view};
@@ -134,7 +134,8 @@ impl RemoveWatches {
             0 => Err(Failure::new(format!(
                 "{}: this shell has no matching watch on the node",
                 self.path
-            ))),
+            ))
+            .with_kind(FailureKind::Refusal)),
             _ => Ok(()),
         }
     }

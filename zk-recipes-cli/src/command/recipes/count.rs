@@ -6,7 +6,7 @@ use zk_recipes::atomic::DistributedAtomicLong;
 use zk_recipes::error::{ErrorKind, ValueError};
 use zk_recipes::shared::SharedCount;
 
-use crate::failure::{EXIT_NOT_ACQUIRED, Failure};
+use crate::failure::{EXIT_NOT_ACQUIRED, Failure, FailureKind};
 use crate::output::{Output, view};
 use crate::session::Session;
 
@@ -151,7 +151,9 @@ impl AtomicLong {
                     "{path}: the value is not {old}, so it was not changed; use `get` to see the \
                      current value"
                 );
-                return Err(Failure::with_status(EXIT_NOT_ACQUIRED, message));
+                return Err(
+                    Failure::with_status(EXIT_NOT_ACQUIRED, message).with_kind(FailureKind::Answer)
+                );
             }
         };
         Ok(output.print(&view::Number { path, number })?)

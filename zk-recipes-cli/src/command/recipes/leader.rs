@@ -6,7 +6,7 @@ use clap::Args;
 use zk_recipes::inspect::Participant;
 use zk_recipes::leader::LeaderObserver;
 
-use crate::failure::Failure;
+use crate::failure::{Failure, FailureKind};
 use crate::output::{Output, View, view};
 use crate::session::Session;
 
@@ -37,7 +37,9 @@ impl Leader {
         if !self.watch {
             let Some(leader) = leader else {
                 let message = "the election has no leader; use --watch to wait for one";
-                return Err(Failure::new(format!("{path}: {message}")));
+                return Err(
+                    Failure::new(format!("{path}: {message}")).with_kind(FailureKind::Answer)
+                );
             };
             return Ok(output.print(&*leader_view(path, Some(&leader)))?);
         }

@@ -10,7 +10,7 @@ use similar::TextDiff;
 use zk_client::Acl;
 
 use super::node::acl_json;
-use super::{View, colorize, with_bytes};
+use super::{View, colorize, escape, with_bytes};
 
 /// How long to search for a minimal diff before falling back to an approximate one.
 const DIFF_TIMEOUT: Duration = Duration::from_millis(500);
@@ -36,10 +36,11 @@ pub(crate) enum DifferenceKind<'a> {
     Acl([&'a [Acl]; 2]),
 }
 
-impl View for Difference<'_> {
-    fn text(&self) -> Vec<u8> {
+impl Difference<'_> {
+    /// Formats the difference, with one line from `format_entry` for each entry of an ACL.
+    fn format(&self, format_entry: fn(&Acl) -> String) -> String {
         let [first, second] = &self.names;
-        let text = match &self.kind {
+        match &self.kind {
             DifferenceKind::Only(side) => {
                 let name = &self.names[*side];
                 let (parent, name) = name.rsplit_once('/').unwrap_or_default();
@@ -64,18 +65,27 @@ impl View for Difference<'_> {
             },
             DifferenceKind::Acl(acls) => {
                 let [left, right] = acls.map(|entries| {
-                    let lines = entries.iter().map(|acl| format!("{acl}\n"));
+                    let lines = entries.iter().map(|acl| format_entry(acl) + "\n");
                     lines.collect::<String>()
                 });
                 let name = |name| format!("{name} (ACL)");
                 unified_diff(&left, &right, &name(first), &name(second))
             }
-        };
-        text.into_bytes()
+        }
+    }
+}
+
+impl View for Difference<'_> {
+    fn text(&self) -> Vec<u8> {
+        self.format(Acl::to_string).into_bytes()
     }
 
-    fn colored(&self) -> Vec<u8> {
-        let text = String::from_utf8(self.text()).expect("the diff text is built from strings");
+    fn terminal_text(&self, use_color: bool) -> String {
+        let text = self.format(|entry| escape::name(&entry.to_string()));
+        let text = escape::data(text.as_bytes());
+        if !use_color {
+            return text;
+        }
         let mut colored = String::new();
         for line in text.split_inclusive('\n') {
             let (line, newline) = line.split_at(line.trim_end_matches('\n').len());
@@ -91,7 +101,7 @@ impl View for Difference<'_> {
                 None => write!(colored, "{line}{newline}"),
             };
         }
-        colored.into_bytes()
+        colored
     }
 
     fn json(&self) -> Value {
@@ -142,7 +152,7 @@ mod tests {
         };
         let text = "--- /a/x\n+++ zk9:2181/b/x\n@@ -1,2 +1,2 @@\n a\n-b\n+c\n\\ No newline at end of file\n";
         assert_eq!(String::from_utf8(difference.text()).unwrap(), text);
-        let colored = String::from_utf8(difference.colored()).unwrap();
+        let colored = difference.terminal_text(true);
         assert!(
             colored.contains("\n a\n\u{1b}[31m-b\u{1b}[0m\n\u{1b}[32m+c\u{1b}[0m\n"),
             "{colored}"

@@ -4,7 +4,7 @@ use anstyle::AnsiColor;
 use serde_json::{Value, json};
 
 use super::timestamp::Timestamp;
-use super::{View, colorize};
+use super::{View, colorize, escape};
 
 /// The headers of the left-aligned columns.
 const TEXT_COLUMNS: [&str; 7] = [
@@ -194,12 +194,15 @@ impl View for Load {
             .collect()
     }
 
-    fn colored(&self) -> Vec<u8> {
-        let lines = self.lines().into_iter().map(|(line, color)| match color {
-            Some(color) => colorize(color, &line),
-            None => line,
+    fn terminal_text(&self, use_color: bool) -> String {
+        let lines = self.lines().into_iter().map(|(line, color)| {
+            let line = escape::data(line.as_bytes());
+            match color.filter(|_| use_color) {
+                Some(color) => colorize(color, &line) + "\n",
+                None => line + "\n",
+            }
         });
-        lines.flat_map(|line| (line + "\n").into_bytes()).collect()
+        lines.collect()
     }
 
     fn json(&self) -> Value {
@@ -299,7 +302,7 @@ client      server     req/s  avg ms  last  session
 10.0.0.7:5  zk-1:2181    5.0       1  GETD  0x1
 ";
         assert_eq!(String::from_utf8(load.text()).unwrap(), expected);
-        let colored = String::from_utf8(load.colored()).unwrap();
+        let colored = load.terminal_text(true);
         assert!(colored.contains("\u{1b}[31mb:2181     down"), "{colored}");
     }
 }

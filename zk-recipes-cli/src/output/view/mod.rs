@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
-use super::View;
+use super::{View, escape};
 
 #[cfg(feature = "ui")]
 mod console;
@@ -58,7 +58,7 @@ pub(crate) use status::{MemberStatus, Status, Verdict};
 pub(crate) use summary::{RecipeList, RecipeStatus, Resumed, SetChange, StoredSet};
 pub(crate) use transfer::CopySummary;
 pub(crate) use version::Version;
-pub(crate) use work_queue::{Item, Put};
+pub(crate) use work_queue::{Item, Put, Retried};
 
 /// Sets the JSON field `name` if `field` is `Some`.
 fn with_optional(mut value: Value, name: &str, field: Option<Value>) -> Value {

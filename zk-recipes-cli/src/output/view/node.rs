@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use zk_client::{Acl, Identity, Stat};
 
 use super::timestamp::Timestamp;
-use super::{View, join_lines, with_bytes, with_optional};
+use super::{View, escape, join_lines, with_bytes, with_optional};
 
 /// A node's data, with its stat if requested.
 #[derive(Debug)]
@@ -239,6 +239,12 @@ impl View for NodeAcl<'_> {
         with_stat(join_lines(&entries), self.stat.as_ref())
     }
 
+    fn terminal_text(&self, _use_color: bool) -> String {
+        let entries = self.acl.iter().map(Acl::to_string);
+        let entries: Vec<_> = entries.map(|entry| escape::name(&entry)).collect();
+        escape::data(&with_stat(join_lines(&entries), self.stat.as_ref()))
+    }
+
     fn json(&self) -> Value {
         let value = json!({ "path": self.path, "acl": acl_json(self.acl) });
         with_optional(value, "stat", self.stat.as_ref().map(stat_json))
@@ -249,11 +255,20 @@ impl View for NodeAcl<'_> {
 #[derive(Debug)]
 pub(crate) struct Identities<'a>(pub(crate) &'a [Identity]);
 
+impl Identities<'_> {
+    fn rows(&self) -> impl Iterator<Item = String> {
+        let rows = self.0.iter();
+        rows.map(|Identity { scheme, user, .. }| format!("{scheme}:{user}"))
+    }
+}
+
 impl View for Identities<'_> {
     fn text(&self) -> Vec<u8> {
-        let rows = self.0.iter();
-        let rows = rows.map(|Identity { scheme, user, .. }| format!("{scheme}:{user}"));
-        join_lines(&rows.collect::<Vec<_>>())
+        join_lines(&self.rows().collect::<Vec<_>>())
+    }
+
+    fn terminal_text(&self, _use_color: bool) -> String {
+        self.rows().map(|row| escape::name(&row) + "\n").collect()
     }
 
     fn json(&self) -> Value {

@@ -4,7 +4,7 @@ use anstyle::AnsiColor;
 use regex::bytes::Regex;
 use serde_json::{Value, json};
 
-use super::{View, colorize, with_bytes};
+use super::{View, colorize, escape, with_bytes};
 
 /// The maximum line length for match highlighting. Longer lines are printed without highlighting.
 const MAX_HIGHLIGHTED_LINE_BYTES: usize = 4_096;
@@ -50,7 +50,7 @@ impl View for Match<'_> {
         }
     }
 
-    fn colored(&self) -> Vec<u8> {
+    fn terminal_text(&self, use_color: bool) -> String {
         let Self::Line {
             path,
             number,
@@ -59,27 +59,25 @@ impl View for Match<'_> {
             pattern,
         } = self
         else {
-            return self.text();
+            return escape::data(&self.text());
         };
-        let mut text = colorize(AnsiColor::Magenta, path) + ":";
+        if !use_color {
+            return escape::data(&self.text());
+        }
+        let mut text = colorize(AnsiColor::Magenta, &escape::name(path)) + ":";
         if *show_number {
             text += &(colorize(AnsiColor::Green, &number.to_string()) + ":");
         }
-        let (mut text, mut written) = (text.into_bytes(), 0);
+        let mut written = 0;
         let style = AnsiColor::Red.on_default().bold();
         // For some patterns, finding all matches takes time quadratic in the line length.
         let pattern = pattern.filter(|_| line.len() <= MAX_HIGHLIGHTED_LINE_BYTES);
         for hit in pattern.iter().flat_map(|pattern| pattern.find_iter(line)) {
-            let hit = hit.range();
-            text.extend_from_slice(&line[written..hit.start]);
-            text.extend(style.render().to_string().into_bytes());
-            text.extend_from_slice(&line[hit.clone()]);
-            text.extend(style.render_reset().to_string().into_bytes());
-            written = hit.end;
+            text += &escape::data(&line[written..hit.start()]);
+            text += &format!("{style}{}{style:#}", escape::data(hit.as_bytes()));
+            written = hit.end();
         }
-        text.extend_from_slice(&line[written..]);
-        text.push(b'\n');
-        text
+        text + &escape::data(&line[written..]) + "\n"
     }
 
     fn json(&self) -> Value {
@@ -129,6 +127,6 @@ mod tests {
         let (red, off) = ("\u{1b}[1m\u{1b}[31m", "\u{1b}[0m");
         let expected =
             format!("\u{1b}[35m/a{off}:\u{1b}[32m2{off}:{red}on{off} off {red}on{off}\n");
-        assert_eq!(String::from_utf8(line_match.colored()).unwrap(), expected);
+        assert_eq!(line_match.terminal_text(true), expected);
     }
 }

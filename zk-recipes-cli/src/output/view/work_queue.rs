@@ -87,3 +87,25 @@ impl View for Put<'_> {
         json!({ "path": self.path, "items": self.items })
     }
 }
+
+/// The result of `queue retry`.
+#[derive(Debug)]
+pub(crate) struct Retried<'a> {
+    pub(crate) path: &'a str,
+    pub(crate) moved: usize,
+    pub(crate) claimed: usize,
+}
+
+impl View for Retried<'_> {
+    fn text(&self) -> Vec<u8> {
+        let Self { moved, claimed, .. } = self;
+        match claimed {
+            0 => format!("{moved} put back\n").into(),
+            _ => format!("{moved} put back, {claimed} left to their consumers\n").into(),
+        }
+    }
+
+    fn json(&self) -> Value {
+        json!({ "path": self.path, "items": self.moved, "claimed": self.claimed })
+    }
+}

@@ -9,8 +9,9 @@ mod terminal;
 mod watchdog;
 
 use std::ffi::OsString;
-use std::fs::DirBuilder;
+use std::fs::{DirBuilder, File};
 use std::io;
+use std::os::fd::AsFd as _;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
@@ -23,7 +24,7 @@ use tokio::signal::unix::SignalKind;
 
 use crate::failure::{EXIT_FAILURE, EXIT_SIGNAL_BASE, Failure};
 pub(crate) use process_group::ProcessGroup;
-pub(crate) use terminal::TerminalGuard;
+pub(crate) use terminal::{TerminalGuard, discard_typed_input};
 pub(crate) use watchdog::run_if_helper;
 
 pub(crate) const DEFAULT_EDITOR: &str = "vi";
@@ -79,6 +80,11 @@ pub(crate) fn editor_command(editor: &str, file: &Path) -> Command {
     let script = format!("exec env {editor} \"$@\"");
     command.args(["-c", &script, editor]).arg(file);
     command
+}
+
+/// Returns a handle to standard input that shares its position.
+pub(crate) fn stdin_file() -> io::Result<File> {
+    Ok(io::stdin().as_fd().try_clone_to_owned()?.into())
 }
 
 pub(crate) fn host_name() -> OsString {

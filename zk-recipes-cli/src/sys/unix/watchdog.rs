@@ -25,6 +25,7 @@ use nix::sys::signal::{SigSet, Signal, killpg};
 use nix::unistd::{self, Pid};
 
 use crate::failure::{EXIT_CANNOT_EXECUTE, EXIT_NOT_FOUND, Failure};
+use crate::values::SHELL_AUTH_VAR;
 
 /// The watchdog's process name. It differs from `zk`, so that `killall zk` does not kill the
 /// watchdog.
@@ -75,6 +76,7 @@ impl Watchdog {
             .arg(lifeline.as_raw_fd().to_string())
             .args(command)
             .envs(env.iter().map(|(name, value)| (name, value)))
+            .env_remove(SHELL_AUTH_VAR)
             .process_group(0)
             .spawn()
     }

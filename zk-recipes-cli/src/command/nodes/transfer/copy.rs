@@ -1,6 +1,7 @@
 //! The `cp` command, which works like `export` followed by `import` but needs no intermediate file.
 
 use super::overlap::{Location, check_no_overlap};
+use super::sequence::keeps_sequence;
 use super::writer::Writer;
 use super::{count_nodes, read_records};
 use crate::command::nodes::target_ensemble::TargetEnsemble;
@@ -19,7 +20,8 @@ use clap::Args;
 /// were written, and it is safe to rerun the copy.
 ///
 /// /zookeeper is skipped. Ephemeral nodes are skipped because they belong to a session. Nodes that
-/// exist only at the destination are kept; use diff to list them.
+/// exist only at the destination are kept; use diff to list them. Each parent's sequence counter is
+/// advanced past its sequential children.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
@@ -74,6 +76,7 @@ impl Copy {
         )
         .await;
         checked.map_err(|failure| failure.with_note(writer.summary.progress_note()))?;
+        writer.counters.is_root_sequential = keeps_sequence(client, from, to).await?;
         let (total, max_depth) = if self.recursive {
             (count_nodes(client, from).await, None)
         } else {
@@ -82,26 +85,24 @@ impl Copy {
         let progress = Progress::new(total, output.quiet, false);
         let mut walk = Walk::new(client, from).max_depth(max_depth);
         walk = walk.skip_system_nodes(session.chroot()?.as_deref());
-        loop {
-            let batch = async {
+        let blame_target = |failure: Failure| match target_session {
+            Some(target_session) => failure.for_target(target_session.create_chroot_command()),
+            None => failure,
+        };
+        let copied = async {
+            loop {
                 let nodes = walk.next_batch().await?;
+                if nodes.is_empty() {
+                    return Ok(());
+                }
                 let records = read_records(client, from, &nodes).await?;
-                Ok((nodes.len(), records))
-            };
-            let batch = batch.await;
-            let (nodes, records) = batch
-                .map_err(|failure: Failure| failure.with_note(writer.summary.progress_note()))?;
-            if nodes == 0 {
-                break;
+                let written = writer.write(records.into_iter().flatten().collect()).await;
+                written.map_err(blame_target)?;
+                progress.add(nodes.len());
             }
-            let written = writer.write(records.into_iter().flatten().collect()).await;
-            written.map_err(|failure| match target_session {
-                Some(target_session) => failure.for_target(target_session.create_chroot_command()),
-                None => failure,
-            })?;
-            progress.add(nodes);
-        }
+        };
+        let result = copied.await;
         drop(progress);
-        Ok(output.print(&writer.summary)?)
+        writer.finish(result, output, blame_target).await
     }
 }

@@ -1,7 +1,8 @@
 //! The `export` command, which writes a subtree as JSON lines.
 
 use std::fs::{File, Metadata};
-use std::io::{self, Write};
+use std::io::{self, IsTerminal as _, Write};
+use std::iter;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -12,13 +13,17 @@ use crate::command::nodes::walk::Walk;
 use crate::failure::{EXIT_SIGNAL_BASE, Failure};
 use crate::hold::Signals;
 use crate::input::STDIO_PATH;
-use crate::output::Output;
 use crate::output::progress::Progress;
+use crate::output::{Output, escape};
 use crate::session::Session;
+
+/// The number of links in a row that Linux follows.
+const MAX_SYMLINKS: usize = 40;
 
 /// Export a subtree as JSON lines
 ///
 /// Each line holds a node's path relative to PATH, its data, its ACL and whether it is ephemeral.
+/// The first and the last line are marked, so that import notices if the end is missing.
 /// Changes made during the export may or may not be included. /zookeeper is skipped.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment, after_help = "Example: zk export /app app.jsonl")]
@@ -60,16 +65,28 @@ impl Export {
         let writes_stdout = matches!(destination, Destination::Stdout);
         let progress = Progress::new(count_nodes(client, root).await, output.quiet, writes_stdout);
         let mut walk = Walk::new(client, root).skip_system_nodes(session.chroot()?.as_deref());
+        // Only the end of the walk shows which record is the last, so the latest is held back.
+        let mut latest = None;
         loop {
             let nodes = walk.next_batch().await?;
             if nodes.is_empty() {
                 break;
             }
-            let records = read_records(client, root, &nodes).await?;
-            let lines = records.iter().flatten().map(Record::to_line).collect();
+            let mut lines = String::new();
+            for mut record in read_records(client, root, &nodes)
+                .await?
+                .into_iter()
+                .flatten()
+            {
+                record.is_first = latest.is_none();
+                lines.extend(latest.replace(record).as_ref().map(Record::to_line));
+            }
             destination = destination.write(lines).await?;
             progress.add(nodes.len());
         }
+        let mut last = latest.ok_or_else(|| Failure::no_node(root))?;
+        last.is_last = true;
+        let destination = destination.write(last.to_line()).await?;
         destination.finish()
     }
 }
@@ -94,7 +111,7 @@ impl Destination {
         }
         let existing = std::fs::metadata(file).ok();
         let is_file = existing.as_ref().is_none_or(Metadata::is_file);
-        if !is_file || file.starts_with("/dev") || file.starts_with("/proc") {
+        if !is_file || names_descriptor(file) {
             let stream = File::options().append(true).open(file);
             return Ok(Self::Stream(
                 stream.map_err(|error| write_failure(file, &error))?,
@@ -115,6 +132,16 @@ impl Destination {
 
     /// Writes on a blocking thread, so a slow reader cannot stall the session.
     async fn write(mut self, lines: String) -> Result<Self, Failure> {
+        let is_terminal = match &self {
+            Self::Stdout => io::stdout().is_terminal(),
+            Self::Stream(file) => file.is_terminal(),
+            Self::File { .. } => false,
+        };
+        let lines = if is_terminal {
+            escape::json(&lines)
+        } else {
+            lines
+        };
         let written = tokio::task::spawn_blocking(move || {
             let written = match &mut self {
                 Self::Stdout => {
@@ -138,6 +165,14 @@ impl Destination {
         persisted.map_err(|error| write_failure(&path, &error))?;
         Ok(())
     }
+}
+
+/// Returns whether `file` is `/dev/fd/N` or `/proc/PID/fd/N`, or a link to one, as `/dev/stdout` is.
+fn names_descriptor(file: &Path) -> bool {
+    let follow = |link: &PathBuf| Some(link.parent()?.join(link.read_link().ok()?));
+    let links = iter::successors(std::path::absolute(file).ok(), follow);
+    let mut dirs = (links.take(MAX_SYMLINKS)).filter_map(|link| link.parent()?.canonicalize().ok());
+    dirs.any(|dir| dir == Path::new("/dev/fd") || dir.starts_with("/proc") && dir.ends_with("fd"))
 }
 
 fn write_failure(file: &Path, error: &io::Error) -> Failure {

@@ -1,17 +1,19 @@
 //! The `import` command, which creates nodes from the output of `export`.
 
+use std::io::{Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use zk_client::__private::ClientExt as _;
 
-use super::record::Record;
+use super::record::{Record, START_KEY};
 use super::writer::Writer;
 use crate::failure::Failure;
 use crate::input::{LineReader, STDIO_PATH};
 use crate::output::Output;
 use crate::output::progress::Progress;
 use crate::session::Session;
+use crate::sys;
 
 /// Import a subtree from the output of export
 ///
@@ -21,7 +23,10 @@ use crate::session::Session;
 /// safe to rerun the import.
 ///
 /// Ephemeral nodes are skipped because they belonged to a session. Existing nodes that are not in
-/// the file are kept.
+/// the file are kept. Each parent's sequence counter is advanced past its sequential children.
+///
+/// Empty input and an export without its last record are errors. A file is checked before anything
+/// is written, and a pipe at its end.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
@@ -44,36 +49,111 @@ impl Import {
     }
 
     pub(crate) async fn run(self, session: &Session, output: &mut Output) -> Result<(), Failure> {
-        let mut lines = LineReader::open(Some(self.file))?;
-        let progress = Progress::new(None, output.quiet, false);
         let client = session.client()?;
-        // An import to `/` would create the chroot before the usual check has finished.
-        client.check_chroot().await?;
         let mut writer = Writer::new(client, &self.path, self.overwrite);
-        let mut lines_read = 0;
-        loop {
-            let batch = lines.next_batch().await;
-            let batch =
-                batch.map_err(|failure| failure.with_note(writer.summary.progress_note()))?;
-            if batch.is_empty() {
-                break;
+        let imported = async {
+            self.check_file().await?;
+            // An import to `/` would create the chroot before the usual check has finished.
+            client.check_chroot().await?;
+            let mut reader = ExportReader::open(&self.file)?;
+            let progress = Progress::new(None, output.quiet, false);
+            while let Some(records) = reader.next_batch().await? {
+                let count = records.len();
+                writer.write(records).await?;
+                progress.add(count);
             }
-            let mut records = Vec::new();
-            for (index, line) in batch.iter().enumerate() {
-                if line.trim_ascii().is_empty() {
-                    continue;
-                }
-                records.push(Record::parse(line).map_err(|reason| {
-                    let number = lines_read + index + 1;
-                    let message = format!("line {number} is not a valid export record: {reason}");
-                    Failure::new(message).with_note(writer.summary.progress_note())
-                })?);
-            }
-            writer.write(records).await?;
-            lines_read += batch.len();
-            progress.add(batch.len());
+            Ok(())
+        };
+        let result = imported.await;
+        writer.finish(result, output, |failure| failure).await
+    }
+
+    /// Reads the whole input once without writing, unless it is a pipe, which cannot be read twice.
+    async fn check_file(&self) -> Result<(), Failure> {
+        let check = async || {
+            let mut reader = ExportReader::open(&self.file)?;
+            while reader.next_batch().await?.is_some() {}
+            Ok(())
+        };
+        if !self.reads_stdin() {
+            return if self.file.is_file() {
+                check().await
+            } else {
+                Ok(())
+            };
         }
-        drop(progress);
-        Ok(output.print(&writer.summary)?)
+        let read_failure = |error| Failure::new(format!("failed to read standard input: {error}"));
+        let mut stdin = sys::stdin_file().map_err(read_failure)?;
+        if stdin.metadata().is_ok_and(|metadata| metadata.is_file()) {
+            let start = stdin.stream_position().map_err(read_failure)?;
+            check().await?;
+            stdin.seek(SeekFrom::Start(start)).map_err(read_failure)?;
+        }
+        Ok(())
+    }
+}
+
+/// A reader that parses an export, and fails unless it is complete.
+struct ExportReader {
+    lines: LineReader,
+    lines_read: usize,
+    has_records: bool,
+    /// The line of a record that is marked as the start of an export, until its end is read.
+    start_line: Option<usize>,
+}
+
+impl ExportReader {
+    fn open(file: &Path) -> Result<Self, Failure> {
+        Ok(Self {
+            lines: LineReader::open(Some(file.to_owned()))?,
+            lines_read: 0,
+            has_records: false,
+            start_line: None,
+        })
+    }
+
+    /// Returns the records that are ready, or `None` at the end of a complete export.
+    async fn next_batch(&mut self) -> Result<Option<Vec<Record>>, Failure> {
+        let lines = self.lines.next_batch().await?;
+        if lines.is_empty() {
+            if !self.has_records {
+                let message = "the input is empty; check that the export succeeded";
+                return Err(Failure::new(message));
+            }
+            return self.check_ended().map(|()| None);
+        }
+        let mut records = Vec::new();
+        for line in lines {
+            self.lines_read += 1;
+            if line.trim_ascii().is_empty() {
+                continue;
+            }
+            let number = self.lines_read;
+            let record = Record::parse(&line).map_err(|reason| {
+                Failure::new(format!(
+                    "line {number} is not a valid export record: {reason}"
+                ))
+            })?;
+            if record.is_first {
+                self.check_ended()?;
+                self.start_line = Some(number);
+            }
+            if record.is_last {
+                self.start_line = None;
+            }
+            self.has_records = true;
+            records.push(record);
+        }
+        Ok(Some(records))
+    }
+
+    fn check_ended(&self) -> Result<(), Failure> {
+        let Some(line) = self.start_line else {
+            return Ok(());
+        };
+        Err(Failure::new(format!(
+            "the export is incomplete, because its last record is missing; export it again, or if \
+             you edited it on purpose, set \"{START_KEY}\" to false in line {line}"
+        )))
     }
 }

@@ -9,6 +9,7 @@ mod export;
 mod import;
 mod overlap;
 mod record;
+mod sequence;
 mod writer;
 
 use futures_util::future::join_all;
@@ -20,6 +21,7 @@ pub(crate) use copy::Copy;
 pub(crate) use export::Export;
 pub(crate) use import::Import;
 pub(super) use record::Record;
+use sequence::next_sequence;
 
 /// Reads the data and ACL of each node and returns them as records, with paths relative to `root`.
 ///
@@ -46,6 +48,8 @@ pub(super) async fn read_records(
                 data: data.data,
                 acl: acl.acl,
                 is_ephemeral: node.is_ephemeral(),
+                next_sequence: (node.stat.num_children > 0).then(|| next_sequence(&node.stat)),
+                ..Record::default()
             })),
             Err(error) if error.is_no_node() => Ok(None),
             Err(error) => Err(error.into()),

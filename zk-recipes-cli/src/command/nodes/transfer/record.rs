@@ -1,4 +1,7 @@
 //! The export format: one line of JSON per node.
+//!
+//! The keys for the start, the end and the sequence counter are optional. Exports of version 0.1.0
+//! have none of them.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -9,25 +12,49 @@ use zk_client::{Acl, Id};
 use crate::output::view::{acl_json, with_bytes};
 use crate::permissions::parse_perms;
 
+pub(super) const START_KEY: &str = "export_start";
+const END_KEY: &str = "export_end";
+const SEQUENCE_KEY: &str = "next_sequence";
+
 /// An exported node. The stat is not included, because the server maintains it.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(in crate::command::nodes) struct Record {
     /// The path relative to the exported root: empty for the root, otherwise starting with a slash.
     pub(in crate::command::nodes) path: String,
     pub(in crate::command::nodes) data: Bytes,
     pub(in crate::command::nodes) acl: Vec<Acl>,
     pub(in crate::command::nodes) is_ephemeral: bool,
+    /// The number that the next sequential child would get, if the node has children.
+    pub(super) next_sequence: Option<u32>,
+    /// Whether this is the first record of an export. If so, a last one must follow.
+    pub(super) is_first: bool,
+    pub(super) is_last: bool,
 }
 
 impl Record {
     /// Serializes the record as a line of JSON, including the newline.
     pub(super) fn to_line(&self) -> String {
-        let record = json!({ "path": self.path, "acl": acl_json(&self.acl), "ephemeral": self.is_ephemeral });
+        let mut record = json!({ "path": self.path, "acl": acl_json(&self.acl), "ephemeral": self.is_ephemeral });
+        if let Some(next_sequence) = self.next_sequence {
+            record[SEQUENCE_KEY] = next_sequence.into();
+        }
+        if self.is_first {
+            record[START_KEY] = true.into();
+        }
+        if self.is_last {
+            record[END_KEY] = true.into();
+        }
         format!("{}\n", with_bytes(record, "data", &self.data))
     }
 
     pub(super) fn parse(line: &[u8]) -> Result<Self, String> {
-        let value: Value = serde_json::from_slice(line).map_err(|error| error.to_string())?;
+        let value: Value = serde_json::from_slice(line).map_err(|error| {
+            if error.is_eof() {
+                format!("{error}; the export is probably truncated, so export it again")
+            } else {
+                error.to_string()
+            }
+        })?;
         let string_field = |value: &Value, name: &str| {
             let text = value[name].as_str().map(str::to_owned);
             text.ok_or_else(|| format!("field {name:?} is missing or not a string"))
@@ -52,15 +79,21 @@ impl Record {
             let id = Id::new(string_field(entry, "scheme")?, string_field(entry, "id")?);
             Ok(Acl { perms, id })
         });
+        let flag = |name: &str| match &value[name] {
+            Value::Null => Ok(false),
+            Value::Bool(flag) => Ok(*flag),
+            _ => Err(format!("field {name:?} is not a boolean")),
+        };
+        let next_sequence = serde_json::from_value(value[SEQUENCE_KEY].clone())
+            .map_err(|_| format!("field {SEQUENCE_KEY:?} is not a sequence number"))?;
         Ok(Self {
             path,
             data,
             acl: acl.collect::<Result<_, String>>()?,
-            is_ephemeral: match &value["ephemeral"] {
-                Value::Null => false,
-                Value::Bool(is_ephemeral) => *is_ephemeral,
-                _ => return Err("field \"ephemeral\" is not a boolean".to_owned()),
-            },
+            is_ephemeral: flag("ephemeral")?,
+            next_sequence,
+            is_first: flag(START_KEY)?,
+            is_last: flag(END_KEY)?,
         })
     }
 }
@@ -85,6 +118,9 @@ mod tests {
                     },
                 ],
                 is_ephemeral,
+                next_sequence: Some(7),
+                is_first: is_ephemeral,
+                is_last: !is_ephemeral,
             };
             let line = record.to_line();
             assert_eq!(line.matches('\n').count(), 1);
@@ -94,7 +130,7 @@ mod tests {
             path: String::new(),
             data: Bytes::from_static(&[0xff, 0]),
             acl: vec![Acl::open_unsafe()],
-            is_ephemeral: false,
+            ..Record::default()
         };
         assert_eq!(
             binary.to_line(),

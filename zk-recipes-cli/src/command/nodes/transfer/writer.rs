@@ -5,8 +5,10 @@ use futures_util::future::join_all;
 use zk_client::{Acl, AclList, Client, Error, Id, Outcome, Perms};
 
 use super::record::Record;
+use super::sequence::Counters;
 use super::{is_masked, join_path};
 use crate::failure::Failure;
+use crate::output::Output;
 use crate::output::view::CopySummary;
 
 /// The result of writing one record.
@@ -48,6 +50,7 @@ pub(super) struct Writer<'a> {
     client: &'a Client,
     root: &'a str,
     overwrite: bool,
+    pub(super) counters: Counters,
     pub(super) summary: CopySummary,
 }
 
@@ -58,6 +61,7 @@ impl<'a> Writer<'a> {
             client,
             root,
             overwrite,
+            counters: Counters::default(),
             summary: CopySummary::new(root),
         }
     }
@@ -82,6 +86,9 @@ impl<'a> Writer<'a> {
             {
                 result = self.write_one(record).await;
             }
+            let is_written = !matches!(result, Ok(WriteResult::Conflict(_)) | Err(_));
+            let path = join_path(self.root, &record.path);
+            self.counters.observe(&path, record, is_written);
             let failure = match result {
                 Ok(WriteResult::Created) => {
                     self.summary.created += 1;
@@ -95,18 +102,15 @@ impl<'a> Writer<'a> {
                     self.summary.overwritten += 1;
                     continue;
                 }
-                Ok(WriteResult::Conflict(reason)) => {
-                    Failure::new(format!("{}: {reason}", join_path(self.root, &record.path)))
-                }
+                Ok(WriteResult::Conflict(reason)) => Failure::new(format!("{path}: {reason}")),
                 Err(WriteError { error, is_partial }) => {
                     self.summary.may_have_written_more |=
                         is_partial || error.outcome() == Outcome::Unknown;
                     let failure = Failure::from(error);
                     if is_partial {
                         failure.with_note(format!(
-                            "{} may be partially written and unreadable to some clients; rerun the \
-                             command to finish writing it",
-                            join_path(self.root, &record.path)
+                            "{path} may be partially written and unreadable to some clients; rerun \
+                             the command to finish writing it"
                         ))
                     } else {
                         failure
@@ -115,10 +119,37 @@ impl<'a> Writer<'a> {
             };
             first_failure.get_or_insert(failure);
         }
-        match first_failure {
-            Some(failure) => Err(failure.with_note(self.summary.progress_note())),
-            None => Ok(()),
+        first_failure.map_or(Ok(()), Err)
+    }
+
+    /// Advances the sequence counters, and reports the outcome of the transfer.
+    ///
+    /// `result` tells whether all records were read and written. `blame` rewrites a failure of the
+    /// destination.
+    pub(super) async fn finish(
+        self,
+        result: Result<(), Failure>,
+        output: &mut Output,
+        blame: impl Fn(Failure) -> Failure,
+    ) -> Result<(), Failure> {
+        let is_given_up = result.as_ref().is_err_and(Failure::is_unreachable)
+            && !self.client.state().is_connected();
+        // The nodes of a partial transfer need their counters too.
+        let behind = if is_given_up {
+            Vec::new()
+        } else {
+            self.counters.advance(self.client).await
+        };
+        let mut failures: Vec<_> = behind.into_iter().map(blame).collect();
+        match result {
+            Ok(()) => output.print(&self.summary)?,
+            Err(failure) => failures.push(failure.with_note(self.summary.progress_note())),
         }
+        let last = failures.pop();
+        for failure in failures {
+            failure.report();
+        }
+        last.map_or(Ok(()), Err)
     }
 
     /// Writes one record. Safe to retry regardless of how an earlier attempt ended.

@@ -4,6 +4,7 @@
 //! for exactly when an item enters and leaves the queue.
 
 mod put;
+mod retry;
 mod take;
 
 use std::pin::pin;
@@ -17,7 +18,7 @@ use zk_recipes::queues::{
 };
 use zk_recipes::{DistributedQueue, Error};
 
-use crate::failure::Failure;
+use crate::failure::{Failure, FailureKind};
 use crate::hold::Signals;
 use crate::output::{Output, view};
 use crate::session::Session;
@@ -25,7 +26,7 @@ use crate::session::Session;
 /// How long an in-flight operation may take to finish after a shutdown signal.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// Add, take or inspect items in a work queue
+/// Add, take, inspect or retry items in a work queue
 ///
 /// An item is a line of text or arbitrary bytes. Java programs can share the queue through
 /// Curator's DistributedQueue, DistributedPriorityQueue, DistributedDelayQueue, DistributedIdQueue
@@ -80,6 +81,7 @@ enum Action {
         #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
         count: u32,
     },
+    Retry(retry::Retry),
 }
 
 impl Queue {
@@ -105,12 +107,14 @@ impl Queue {
                 Err(Failure::usage(message.to_owned()))
             }
             Action::Take(take) => take.run(&spec, session, output).await,
+            Action::Retry(retry) => retry.run(spec.path, session, output).await,
             Action::Peek { count } => {
                 let queue = spec.open(session.client()?)?;
                 let items = queue.peek_many(count as usize).await?;
                 if items.is_empty() {
                     let message = "no items in the queue; use `take` to wait for one";
-                    return Err(Failure::new(format!("{}: {message}", self.path)));
+                    return Err(Failure::new(format!("{}: {message}", self.path))
+                        .with_kind(FailureKind::Answer));
                 }
                 let path = spec.path;
                 for item in &items {

@@ -1,7 +1,9 @@
 //! The `queue put` command, which enqueues one item or each line of stdin.
 //!
 //! The lines that are already available are batched into one transaction, without waiting for more
-//! input. Long inputs are therefore streamed, and lines from `tail -f` are enqueued immediately.
+//! input. Long inputs are therefore streamed, and lines from `tail -f` are enqueued immediately,
+//! once the three bytes that could be a byte order mark have arrived.
+//!
 //! Each batch is sent only after the previous one has committed. After a failure, the user can
 //! therefore resume from a single line number.
 
@@ -26,7 +28,8 @@ use crate::values::parse_duration;
 
 /// Add an item, or each line of standard input, to the queue
 ///
-/// Lines are batched into transactions. On failure, the error reports how many were enqueued.
+/// Lines end with LF or CRLF, and a blank line is an empty item. Lines are batched into
+/// transactions. On failure, the error reports how many were enqueued.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,

@@ -13,7 +13,7 @@ use zk_recipes::error::ErrorKind;
 use zk_recipes::queues::{Delivery, QueueConsumer};
 
 use super::{GRACE_PERIOD, Kind, QueueSpec, finish_gracefully};
-use crate::failure::{EXIT_LOST, EXIT_NOT_ACQUIRED, Failure};
+use crate::failure::{EXIT_LOST, EXIT_NOT_ACQUIRED, Failure, FailureKind};
 use crate::hold::Signals;
 use crate::output::{Output, view};
 use crate::session::Session;
@@ -74,7 +74,7 @@ impl Take {
                 signal = signals.wait_for_shutdown() => Err(not_taken(format!("interrupted by {signal}"))),
                 item = consumer.next() => Ok(item),
                 () = &mut deadline => Err(if client.state().is_connected() {
-                    not_taken("timed out".to_owned())
+                    not_taken("timed out".to_owned()).with_kind(FailureKind::Answer)
                 } else {
                     Failure::unreachable(format!("{path}: timed out waiting for a server"))
                 }),
