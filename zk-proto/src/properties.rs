@@ -53,10 +53,7 @@ impl std::error::Error for MalformedEscape {}
 /// Fails only if a `\u` escape is malformed.
 pub fn parse(text: &str) -> Result<Vec<Property>, MalformedEscape> {
     let mut properties = Vec::new();
-    let mut lines = text
-        .split('\n')
-        .map(|line| line.strip_suffix('\r').unwrap_or(line))
-        .enumerate();
+    let mut lines = lines(text).enumerate();
     while let Some((index, first)) = lines.next() {
         let first = first.trim_start_matches(WHITESPACE);
         if first.is_empty() || first.starts_with(['#', '!']) {
@@ -79,6 +76,12 @@ pub fn parse(text: &str) -> Result<Vec<Property>, MalformedEscape> {
         });
     }
     Ok(properties)
+}
+
+/// Splits a properties file into the lines that [`Property::line`] counts. As in Java, a line ends
+/// with LF, CRLF or CR.
+pub fn lines(text: &str) -> impl Iterator<Item = &str> {
+    text.lines().flat_map(|line| line.split('\r'))
 }
 
 const WHITESPACE: [char; 3] = [' ', '\t', '\x0c'];
@@ -164,6 +167,7 @@ mod tests {
             "  a = b",
             "a\t:\tb",
             "\n#x=y\n! z\na=b\r\n",
+            "#x=y\ra=b\r",
         ] {
             assert_eq!(pairs(text), pair("a", "b"), "{text:?}");
         }

@@ -114,7 +114,7 @@ impl Settings {
                 self.canonicalize_host = parse_bool(value)?;
             }
             "java.security.krb5.conf" => return Err("set the variable KRB5_CONFIG instead"),
-            _ => return Err("unsupported property; remove this line"),
+            _ => return Err("unsupported property; check its letter case, or remove this line"),
         }
         Ok(())
     }

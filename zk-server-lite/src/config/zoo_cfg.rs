@@ -147,7 +147,7 @@ fn build_config(
     flags: &[(String, String)],
     warnings: &mut Vec<ConfigWarning>,
 ) -> Result<ServerConfig, ConfigErrors> {
-    let lines: Vec<_> = text.lines().collect();
+    let lines: Vec<_> = properties::lines(text).collect();
     let mut properties = properties::parse(text).map_err(ConfigError::from)?;
     let flags = (FIRST_FLAG_LINE..).zip(flags.iter().cloned());
     properties.extend(flags.map(|(line, (key, value))| Property { line, key, value }));
@@ -400,6 +400,11 @@ impl ConfigBuilder {
                 },
             };
             result.map_err(|error| file_error(error.to_string()))?;
+        }
+        // The server would otherwise run on its own.
+        if !properties.iter().any(|it| it.key.starts_with("server.")) {
+            let problem = "the file has no server.N line; list the members in it";
+            return Err(file_error(problem.to_owned()));
         }
         Ok(())
     }

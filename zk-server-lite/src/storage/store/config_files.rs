@@ -270,7 +270,7 @@ fn file_text(config: &QuorumConfig, with_version: bool) -> String {
 /// Returns `text` without the matching properties. Comments and the order of the rest are kept.
 fn remove_lines(text: &str, properties: &[Property], matches: impl Fn(&str) -> bool) -> String {
     let (mut kept, mut is_removed, mut continues) = (String::new(), false, false);
-    for (line, number) in text.lines().zip(1..) {
+    for (line, number) in properties::lines(text).zip(1..) {
         match properties.iter().find(|property| property.line == number) {
             Some(property) => is_removed = matches(key(property)),
             None => is_removed &= continues,

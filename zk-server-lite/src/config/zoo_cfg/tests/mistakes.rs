@@ -36,6 +36,14 @@ fn files_are_read_however_they_were_saved() {
 }
 
 #[test]
+fn empty_dynamic_file_does_not_make_a_standalone_server() {
+    let dynamic = tempfile::NamedTempFile::new().unwrap();
+    let line = format!("dynamicConfigFile={}", config_path(&dynamic));
+    let error = parse_with_base(&line).unwrap_err().to_string();
+    assert!(error.contains("the file has no server.N line"), "{error}");
+}
+
+#[test]
 fn known_key_in_another_case_is_refused_with_its_spelling() {
     for (key, correct) in [
         ("clientportaddress", "clientPortAddress"),
