@@ -86,8 +86,8 @@ const NO_CHROOT_MESSAGE: &str = "the chroot in -s or ZK_SERVERS does not exist (
 /// What a failure means for the script that ran the command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FailureKind {
-    /// The command did its job. It answered "no", or printed its help.
-    Answer,
+    /// The command did its job. Its result is "no", or it has printed its help.
+    Negative,
     /// The state of the tree did not allow the request, as with `NodeExists` or `NoAuth`.
     Refusal,
     Other,

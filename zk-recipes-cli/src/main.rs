@@ -68,12 +68,12 @@ fn parse_and_run() -> ExitCode {
         Err(failure) => return failure.report().into(),
     };
     let tolerance = Tolerance::of(&invocation.command);
-    let (status, is_answer) = match run(invocation) {
+    let (status, is_negative) = match run(invocation) {
         Ok(status) => (status, false),
-        Err(failure) => (failure.report(), failure.kind() == FailureKind::Answer),
+        Err(failure) => (failure.report(), failure.kind() == FailureKind::Negative),
     };
     if std::env::var_os(values::SHELL_AUTH_VAR).is_some() {
-        return tolerance.subprocess_status(status, is_answer).into();
+        return tolerance.subprocess_status(status, is_negative).into();
     }
     status.into()
 }

@@ -1,6 +1,6 @@
 //! Text files as editors and shells on Windows save them.
 
-/// Returns `text` with CRLF line endings: plain, with a byte order mark, and in both kinds of UTF-16.
+/// Returns `text` with CRLF line endings: plain, with a byte order mark, and as UTF-16 LE and BE.
 #[must_use]
 pub fn on_windows(text: &str) -> [Vec<u8>; 4] {
     let text = text.replace('\n', "\r\n");

@@ -286,7 +286,7 @@ fn add_servers_arg(command: clap::Command) -> clap::Command {
 fn clap_failure(error: &clap::Error, definition: &clap::Command) -> Failure {
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => match error.print() {
-            Ok(()) => Failure::silent(0).with_kind(FailureKind::Answer),
+            Ok(()) => Failure::silent(0).with_kind(FailureKind::Negative),
             Err(error) => error.into(),
         },
         ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand | ErrorKind::MissingSubcommand => {

@@ -167,7 +167,7 @@ impl HoldArguments {
         };
         let hint = self.wait_longer_hint();
         Failure::with_status(EXIT_NOT_ACQUIRED, format!("{path}: {cause}, or {hint}"))
-            .with_kind(FailureKind::Answer)
+            .with_kind(FailureKind::Negative)
     }
 
     /// Returns a hint that tells the user how to make `zk` wait longer.

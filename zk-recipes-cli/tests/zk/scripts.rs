@@ -4,16 +4,16 @@ use testkit::saved;
 
 use crate::support::{Fixture, Process, zk};
 
-/// Runs `line` and then a `create`, and returns the exit status and whether the script went on.
+/// Runs `line` and then a `create`, and returns the exit status and whether the script continued.
 fn run(fixture: &Fixture, line: &[u8]) -> (i32, bool) {
     let script = [line, b"\ncreate /next\n"].concat();
     let output = fixture.zk_with_input(&script, &["shell"]);
-    let went_on = fixture.run("delete /next").status == 0;
+    let has_continued = fixture.run("delete /next").status == 0;
     let has_stopped = output
         .stderr
         .ends_with("zk: the script stopped at line 1\n");
-    assert_ne!(went_on, has_stopped, "{}", output.stderr);
-    (output.status, went_on)
+    assert_ne!(has_continued, has_stopped, "{}", output.stderr);
+    (output.status, has_continued)
 }
 
 fn with_nodes() -> Fixture {
@@ -53,7 +53,7 @@ fn error_stops_a_script() {
 }
 
 #[test]
-fn script_goes_on_after_a_refused_zkcli_command_or_a_negative_answer() {
+fn script_continues_after_a_refused_zkcli_command_or_a_negative_result() {
     let fixture = with_nodes();
     let mut holder = fixture.spawn_zk(&["lock", "/held"]);
     holder.wait_for_output();

@@ -402,7 +402,8 @@ impl ConfigBuilder {
             result.map_err(|error| file_error(error.to_string()))?;
         }
         // The server would otherwise run on its own.
-        if !properties.iter().any(|it| it.key.starts_with("server.")) {
+        let is_member = |property: &Property| property.key.starts_with("server.");
+        if !properties.iter().any(is_member) {
             let problem = "the file has no server.N line; list the members in it";
             return Err(file_error(problem.to_owned()));
         }

@@ -56,7 +56,7 @@ async fn assert_no_quorum(ensemble: &MixedEnsemble) {
 }
 
 /// Altinity's manifest starts each pod once the previous one serves. The first pod's weight makes
-/// it a quorum on its own, so only that one needs the `initialize` file.
+/// it a quorum on its own, so only its member needs the `initialize` file.
 #[tokio::test]
 #[ignore = "slow: waits for real timeouts"]
 async fn members_that_start_one_after_another_form_an_ensemble() {

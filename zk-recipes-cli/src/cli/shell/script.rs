@@ -1,13 +1,13 @@
-//! Decides whether a script goes on after a line.
+//! Decides whether a script continues after a line.
 //!
-//! A later line may depend on an earlier one, as a `deleteall` does on a `cp`, so an error stops the
-//! script. Scripts for `zkCli.sh` rely on one exception: they go on if a server refuses a command,
-//! such as the `create` of a node that exists.
+//! A later line may depend on an earlier one, as a `deleteall` does on a `cp`, so an error stops
+//! the script. Scripts for `zkCli.sh` rely on one exception: they continue if a server refuses a
+//! command, such as the `create` of a node that exists.
 
 use crate::cli::dispatch::Command;
 use crate::failure::{EXIT_FAILURE, EXIT_NOT_ACQUIRED, Failure, FailureKind};
 
-/// The unsuccessful results of a line after which a script goes on.
+/// The unsuccessful results of a line after which a script continues.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Tolerance {
     /// Whether the line is one of `zkCli.sh`'s own commands.
@@ -60,10 +60,10 @@ impl Tolerance {
 
     /// Returns the status with which a subprocess of the shell exits, instead of `status`.
     ///
-    /// The shell sees only the status, so an error must not have that of a negative answer. The
+    /// The shell sees only the status, so an error must not share it with a negative result. The
     /// user's command can exit with any.
-    pub(crate) fn subprocess_status(self, status: u8, is_answer: bool) -> u8 {
-        if Some(status) == self.negative_status && !is_answer {
+    pub(crate) fn subprocess_status(self, status: u8, is_negative: bool) -> u8 {
+        if Some(status) == self.negative_status && !is_negative {
             EXIT_FAILURE
         } else {
             status
@@ -74,7 +74,7 @@ impl Tolerance {
         match result {
             Ok(status) => *status == 0 || Some(*status) == self.negative_status,
             Err(failure) => match failure.kind() {
-                FailureKind::Answer => true,
+                FailureKind::Negative => true,
                 FailureKind::Refusal => self.allows_refusal,
                 FailureKind::Other => false,
             },

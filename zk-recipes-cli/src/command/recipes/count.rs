@@ -151,9 +151,8 @@ impl AtomicLong {
                     "{path}: the value is not {old}, so it was not changed; use `get` to see the \
                      current value"
                 );
-                return Err(
-                    Failure::with_status(EXIT_NOT_ACQUIRED, message).with_kind(FailureKind::Answer)
-                );
+                return Err(Failure::with_status(EXIT_NOT_ACQUIRED, message)
+                    .with_kind(FailureKind::Negative));
             }
         };
         Ok(output.print(&view::Number { path, number })?)

@@ -38,7 +38,7 @@ impl Leader {
             let Some(leader) = leader else {
                 let message = "the election has no leader; use --watch to wait for one";
                 return Err(
-                    Failure::new(format!("{path}: {message}")).with_kind(FailureKind::Answer)
+                    Failure::new(format!("{path}: {message}")).with_kind(FailureKind::Negative)
                 );
             };
             return Ok(output.print(&*leader_view(path, Some(&leader)))?);

@@ -108,7 +108,7 @@ impl LogFormat {
 }
 
 impl Arguments {
-    /// Builds the server configuration, and logs its warnings and errors. Fails with an exit status.
+    /// Builds the configuration, and logs its warnings and errors. Fails with an exit status.
     fn server_config(&self) -> Result<ServerConfig, u8> {
         let parsed = self.read_config().map_err(|error| {
             tracing::error!("{}", self.locate(error));

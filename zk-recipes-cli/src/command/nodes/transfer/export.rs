@@ -167,7 +167,7 @@ impl Destination {
     }
 }
 
-/// Returns whether `file` is `/dev/fd/N` or `/proc/PID/fd/N`, or a link to one, as `/dev/stdout` is.
+/// Returns whether `file` is `/dev/fd/N` or `/proc/PID/fd/N`, or links to one, like `/dev/stdout`.
 fn names_descriptor(file: &Path) -> bool {
     let follow = |link: &PathBuf| Some(link.parent()?.join(link.read_link().ok()?));
     let links = iter::successors(std::path::absolute(file).ok(), follow);

@@ -14,7 +14,7 @@ use super::record::Record;
 use crate::failure::Failure;
 
 const SEQUENCE_DIGITS: usize = 10;
-/// The most that one counter is advanced by. Each step adds two operations to the server's log.
+/// The largest advance of a counter. Each step adds two operations to the server's log.
 const MAX_SHORTFALL: u32 = 1_000_000;
 /// The most steps in one transaction, so that other clients do not wait for it.
 const MAX_BATCH_STEPS: usize = 500;
@@ -66,7 +66,7 @@ pub(super) async fn keeps_sequence(client: &Client, from: &str, to: &str) -> Res
 pub(super) struct Counters {
     /// The counter that each parent had at the source, if that is known.
     source: BTreeMap<String, u32>,
-    /// For each parent, the number after that of its highest sequential child.
+    /// For each parent, one more than its highest sequential child's number.
     needed: BTreeMap<String, u32>,
     /// Whether the root of the transfer is a sequential node itself. No record shows that.
     pub(super) is_root_sequential: bool,

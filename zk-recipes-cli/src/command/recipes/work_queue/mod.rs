@@ -114,7 +114,7 @@ impl Queue {
                 if items.is_empty() {
                     let message = "no items in the queue; use `take` to wait for one";
                     return Err(Failure::new(format!("{}: {message}", self.path))
-                        .with_kind(FailureKind::Answer));
+                        .with_kind(FailureKind::Negative));
                 }
                 let path = spec.path;
                 for item in &items {

@@ -91,7 +91,7 @@ async fn move_back(client: &Client, path: &str, name: &str, prefix: &str) -> Res
             Err(error) if error.is_no_node() => return Ok(Fate::Gone),
             node => node?,
         };
-        // A consumer that claims the item after this check is told that it has lost it.
+        // A consumer that claims the item after this check sees it as lost.
         match claim {
             Ok(None) => {}
             Err(error) if !error.is_no_auth() => return Err(error),

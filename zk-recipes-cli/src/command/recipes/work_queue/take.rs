@@ -74,7 +74,7 @@ impl Take {
                 signal = signals.wait_for_shutdown() => Err(not_taken(format!("interrupted by {signal}"))),
                 item = consumer.next() => Ok(item),
                 () = &mut deadline => Err(if client.state().is_connected() {
-                    not_taken("timed out".to_owned()).with_kind(FailureKind::Answer)
+                    not_taken("timed out".to_owned()).with_kind(FailureKind::Negative)
                 } else {
                     Failure::unreachable(format!("{path}: timed out waiting for a server"))
                 }),
