@@ -560,6 +560,7 @@ async fn foreign_volume_stays_out_of_mixed_ensemble() {
 async fn ensemble_id_survives_bootstrap_with_apache_and_migration() {
     let apache = Distribution::from_env().unwrap();
     let mut ensemble = MixedEnsemble::prepare("", Some(&apache), 3, 0);
+    std::fs::write(ensemble.data_dir(1).join("initialize"), "").unwrap();
     ensemble.start_member(0, Apache).await;
     ensemble.start_member(1, Ours).await;
     assert_eq!(ensemble.wait_all_serving().await, 1);
