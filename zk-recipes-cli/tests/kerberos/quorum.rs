@@ -62,6 +62,8 @@ fn mixed_ensemble_replicates_under_either_leader() {
         let [first, java, third] = &mut cluster.members[..] else {
             unreachable!("the ensemble has three members");
         };
+        // The ensemble starts without the third voter, so that Apache has the highest id.
+        fs::write(first.data_dir().join("initialize"), "").unwrap();
         spawn(first, &zk_server(), &[]);
         spawn(java, &apache(), &[]);
         java.wait_until_serving().unwrap();
@@ -103,7 +105,7 @@ fn assert_cannot_join(principal: &str, reason: &str) {
         // With the highest id, the intruder fails on the election port. With the lowest, the other
         // members connect to it, so it learns of the leader and fails on the quorum port.
         for (index, failure) in [(2, "rejected the SASL login"), (0, "connection to leader")] {
-            // A new ensemble starts faster if all of its voters are present.
+            // A new ensemble starts only once all of its voters are present.
             let mut members = cluster(kdc, &format!("intruder-{index}")).members;
             for member in &mut members {
                 spawn(member, &zk_server(), &[]);
