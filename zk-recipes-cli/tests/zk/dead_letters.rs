@@ -120,7 +120,7 @@ async fn dead_letter_that_arrives_later_stays_even_if_it_sorts_first() {
     let proxy = Proxy::start(fixture.addr);
     let ((), retry) = tokio::join!(
         biased;
-        proxy.before_request(OpCode::MULTI, 1, async { put("late", 1) }),
+        with_timeout(proxy.before_request(OpCode::MULTI, 1, async { put("late", 1) })),
         async { Process::spawn(zk(proxy.addr(), &words("queue /q --kind priority retry"))) },
     );
     retry.wait_for_exit().assert_output(0, "2 put back\n");
