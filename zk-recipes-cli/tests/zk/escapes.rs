@@ -32,6 +32,7 @@ async fn terminal_gets_control_characters_escaped() {
         ("diff /a /b", shown_id),
         ("queue /q peek", SHOWN),
         ("getAcl /a", shown_id),
+        ("--auth digest:x\u{1b}[1m:y whoami", r"digest:x\u{1b}[1m"),
         ("export /a", r"a\u001b[1m\u009b\r"),
         ("export /a /dev/stdout", r"a\u001b[1m\u009b\r"),
         ("discover /s query --name web", r"\u{9b}1m"),

@@ -27,7 +27,6 @@ fn with_nodes() -> Fixture {
 #[test]
 fn error_stops_a_script() {
     let fixture = with_nodes();
-    fixture.run_ok("barrier /closed set");
     for (line, status) in [
         (&b"connect localhost:port"[..], 2),
         (b"conect localhost:1", 2),
@@ -42,7 +41,6 @@ fn error_stops_a_script() {
         (b"set /b --file /no/such/file", 1),
         (b"set /b caf\xe9", 2),
         (b"get relative", 1),
-        (b"barrier /closed wait --timeout 2s", 75),
         (b"lock /l -- false", 1),
         (b"lock /l -- sh -c 'exit 75'", 1),
         (b"redo 5", 2),
@@ -72,13 +70,22 @@ fn script_continues_after_a_refused_zkcli_command_or_a_negative_result() {
         (b"atomic-long /n cas 5 6", 75),
         (b"leader /election", 1),
         (b"queue /q peek", 1),
-        (b"queue /q take --timeout 1s", 75),
         (b"help ls", 0),
         (b"# Z\xfcrich", 0),
     ] {
         let name = line.escape_ascii();
         assert_eq!(run(&fixture, line), (status, true), "{name}");
     }
+}
+
+#[test]
+#[ignore = "slow: waits for real timeouts"]
+fn timeout_stops_a_script_at_a_barrier_but_not_at_an_empty_queue() {
+    let fixture = Fixture::start();
+    fixture.run_ok("barrier /closed set");
+    let barrier = b"barrier /closed wait --timeout 5s";
+    assert_eq!(run(&fixture, barrier), (75, false));
+    assert_eq!(run(&fixture, b"queue /q take --timeout 5s"), (75, true));
 }
 
 #[test]

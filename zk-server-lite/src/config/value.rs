@@ -102,7 +102,7 @@ impl<'a> Value<'a> {
 
     /// Like [`boolean`](Self::boolean), but rejects `yes`, which Apache ZooKeeper reads as false.
     ///
-    /// This is for switches that would otherwise lower a migrated server's guard.
+    /// This is for switches that would otherwise make a migrated server less safe.
     pub(super) fn strict_boolean(&self) -> Result<bool, ConfigError> {
         if self.0.value.trim().eq_ignore_ascii_case("yes") {
             return Err(self.invalid("true or false"));

@@ -12,8 +12,8 @@ use zk_client::{Client, Error, Stat};
 use super::join_path;
 use super::record::Record;
 use crate::failure::Failure;
+use crate::inspect::layout::strip_sequence;
 
-const SEQUENCE_DIGITS: usize = 10;
 /// The largest advance of a counter. Each step adds two operations to the server's log.
 const MAX_SHORTFALL: u32 = 1_000_000;
 /// The most steps in one transaction, so that other clients do not wait for it.
@@ -39,11 +39,8 @@ pub(super) fn next_sequence(stat: &Stat) -> u32 {
 /// Splits a path into its parent and the number at its end, if a server could have issued that.
 fn split_sequence(path: &str) -> Option<(&str, u32)> {
     let (parent, name) = path.rsplit_once('/')?;
-    let digits = name.get(name.len().checked_sub(SEQUENCE_DIGITS)?..)?;
-    if !digits.bytes().all(|digit| digit.is_ascii_digit()) {
-        return None;
-    }
-    let number: i32 = digits.parse().ok()?;
+    let prefix = strip_sequence(name)?;
+    let number: i32 = name[prefix.len()..].parse().ok()?;
     Some((parent, number.cast_unsigned()))
 }
 

@@ -55,7 +55,8 @@ impl Retry {
             .filter_map(|name| Some((name, strip_sequence(name)?)))
             .collect();
         items.sort_unstable_by_key(|(name, prefix)| &name[prefix.len()..]);
-        let (mut moved, mut claimed) = (0, 0);
+        let mut moved = 0;
+        let mut claimed = 0;
         for (name, prefix) in items {
             match move_back(client, path, name, prefix).await {
                 Ok(Fate::Moved) => moved += 1,
