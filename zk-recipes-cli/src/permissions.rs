@@ -48,6 +48,12 @@ fn parse_entry(text: &str) -> Result<Acl, String> {
     ))
 }
 
+/// Returns whether the password hash in an ACL entry is masked. The server masks hashes for clients
+/// without ADMIN permission.
+pub(crate) fn is_masked(entry: &Acl) -> bool {
+    entry.id.scheme == "digest" && entry.id.id.ends_with(":x")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

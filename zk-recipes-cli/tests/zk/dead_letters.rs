@@ -94,18 +94,48 @@ async fn failures_among_the_dead_letters_do_not_count_in_the_queue() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn claimed_dead_letter_is_left_to_its_consumer() {
+async fn dead_letter_that_is_claimed_at_the_last_moment_is_left_to_its_consumer() {
     let fixture = Fixture::start();
     let client = fixture.client().await;
-    let dead_letters = DistributedQueue::new(&client, "/q-dead-letters").unwrap();
-    dead_letters.put("held").await.unwrap();
-    let mut consumer = dead_letters.consume();
-    let held = with_timeout(consumer.next()).await.unwrap().unwrap();
-    consumer.close().await.unwrap();
-    dead_letters.put("free").await.unwrap();
-    fixture.assert_prints("queue /q retry", "1 put back, 1 left to their consumers\n");
-    held.ack().await.unwrap();
-    fixture.assert_prints("queue /q peek --count 9", "free\n");
+    // The lock path exists only in the second round.
+    for _ in 0..2 {
+        fixture.run_ok("queue /q-dead-letters put held");
+        let name = fixture.run_ok("ls /q-dead-letters");
+        let claim = format!("/q-dead-letters-locks/{}", name.trim());
+        fixture.run_ok("queue /q-dead-letters put free");
+        let proxy = Proxy::start(fixture.addr);
+        // This runs after the retry's reads have been processed, and before its transaction.
+        let claim_it = async {
+            let create = client.create(&claim, "").with_parents();
+            create.await.unwrap();
+        };
+        let ((), retry) = tokio::join!(
+            biased;
+            with_timeout(proxy.before_request(OpCode::EXISTS, 1, claim_it)),
+            async { Process::spawn(zk(proxy.addr(), &words("queue /q retry"))) },
+        );
+        let expected = "1 put back, 1 left to their consumers\n";
+        retry.wait_for_exit().assert_output(0, expected);
+        fixture.assert_prints("queue /q take", "free\n");
+        client.delete(&claim).await.unwrap();
+        fixture.assert_prints("queue /q-dead-letters take", "held\n");
+    }
+    let retry = fixture.run("queue /q retry --lock-path /other");
+    retry.assert_error(2, "--lock-path cannot be used with retry");
+}
+
+#[test]
+fn private_dead_letter_stays_private() {
+    let fixture = Fixture::start();
+    let bob = "--auth digest:bob:secret";
+    let letter = "/q-dead-letters/queue-0000000000";
+    fixture.run_ok("queue /q-dead-letters put job");
+    fixture.run_ok(&format!("{bob} setAcl {letter} auth::cdrwa,ip:127.0.0.1:r"));
+    let acl = fixture.run_ok(&format!("{bob} getAcl {letter}"));
+    let anonymous = fixture.run("queue /q retry");
+    anonymous.assert_error(1, "masks the node's ACL");
+    fixture.assert_prints(&format!("{bob} queue /q retry"), "1 put back\n");
+    fixture.assert_prints(&format!("{bob} getAcl /q/queue-0000000000"), &acl);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

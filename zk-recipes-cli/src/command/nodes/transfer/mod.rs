@@ -13,10 +13,11 @@ mod sequence;
 mod writer;
 
 use futures_util::future::join_all;
-use zk_client::{Acl, Client};
+use zk_client::Client;
 
 use super::walk::Node;
 use crate::failure::Failure;
+use crate::permissions::is_masked;
 pub(crate) use copy::Copy;
 pub(crate) use export::Export;
 pub(crate) use import::Import;
@@ -56,12 +57,6 @@ pub(super) async fn read_records(
         }
     });
     join_all(reads).await.into_iter().collect()
-}
-
-/// Returns whether the password hash in an ACL entry is masked. The server masks hashes for clients
-/// without ADMIN permission.
-fn is_masked(entry: &Acl) -> bool {
-    entry.id.scheme == "digest" && entry.id.id.ends_with(":x")
 }
 
 /// Counts the nodes in the subtree, including `root`. Returns `None` if the request fails, for

@@ -4,12 +4,13 @@
 use futures_util::future::join_all;
 use zk_client::{Acl, AclList, Client, Error, Id, Outcome, Perms};
 
+use super::join_path;
 use super::record::Record;
 use super::sequence::Counters;
-use super::{is_masked, join_path};
 use crate::failure::Failure;
 use crate::output::Output;
 use crate::output::view::CopySummary;
+use crate::permissions::is_masked;
 
 /// The result of writing one record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

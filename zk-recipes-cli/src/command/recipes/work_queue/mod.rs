@@ -107,6 +107,10 @@ impl Queue {
                 Err(Failure::usage(message.to_owned()))
             }
             Action::Take(take) => take.run(&spec, session, output).await,
+            Action::Retry(_) if spec.lock_path.is_some() => Err(Failure::usage(
+                "--lock-path cannot be used with retry, which sees only the claims under \
+                 PATH-dead-letters-locks; stop any consumer of the dead letters that uses another",
+            )),
             Action::Retry(retry) => retry.run(spec.path, session, output).await,
             Action::Peek { count } => {
                 let queue = spec.open(session.client()?)?;

@@ -11,6 +11,7 @@ use zk_client::{Client, CreateMode, Error};
 use crate::failure::Failure;
 use crate::inspect::layout::{CLAIMS_SUFFIX, DEAD_LETTERS_SUFFIX, is_queue_item, strip_sequence};
 use crate::output::{Output, view};
+use crate::permissions::is_masked;
 use crate::session::Session;
 
 /// How many replies one move may lose, so that a link that always fails cannot stall it for good.
@@ -20,9 +21,9 @@ const SIMPLE_PREFIX: &str = "qn-";
 
 /// Move the dead letters in PATH-dead-letters back to the queue
 ///
-/// Each item keeps its priority, ID or due time, and moves in one transaction, so it is safe to
-/// interrupt or rerun the command. It handles only the dead letters that exist at its start, and
-/// skips those that a consumer is processing. It needs no --kind.
+/// Each item keeps its ACL and its priority, ID or due time. It moves in one transaction, so it is
+/// safe to interrupt or rerun the command. It handles only the dead letters that exist at its
+/// start, and skips those that a consumer is processing. It needs no --kind.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment, after_help = "Example: zk queue /jobs retry")]
 pub(super) struct Retry {}
@@ -62,9 +63,9 @@ impl Retry {
                 Ok(Fate::Moved) => moved += 1,
                 Ok(Fate::Claimed) => claimed += 1,
                 Ok(Fate::Gone) => {}
-                Err(error) => {
+                Err(failure) => {
                     let note = format!("{moved} put back; it is safe to rerun the command");
-                    return Err(Failure::from(error).with_note(note));
+                    return Err(failure.with_note(note));
                 }
             }
         }
@@ -77,45 +78,57 @@ impl Retry {
 }
 
 /// Moves the dead letter `name` to the queue at `path`, under `prefix` and a new sequence number.
-async fn move_back(client: &Client, path: &str, name: &str, prefix: &str) -> Result<Fate, Error> {
+async fn move_back(client: &Client, path: &str, name: &str, prefix: &str) -> Result<Fate, Failure> {
     let letter = format!("{path}{DEAD_LETTERS_SUFFIX}/{name}");
-    let claim = format!("{path}{DEAD_LETTERS_SUFFIX}{CLAIMS_SUFFIX}/{name}");
+    let item = format!("{path}/{prefix}");
+    let lock_path = format!("{path}{DEAD_LETTERS_SUFFIX}{CLAIMS_SUFFIX}");
+    let claim = format!("{lock_path}/{name}");
     let is_simple = prefix == SIMPLE_PREFIX;
     let mut lost_replies = 0;
     loop {
-        let (node, claim) = tokio::join!(
+        let reads = tokio::try_join!(
             client.get_data(&letter).send(),
-            client.exists(&claim).send()
+            client.get_acl(&letter).send(),
+            client.exists(&lock_path).send()
         );
-        let node = match node {
+        let (node, acl, locks) = match reads {
             Err(error) if error.is_no_node() && lost_replies > 0 => return Ok(Fate::Moved),
             Err(error) if error.is_no_node() => return Ok(Fate::Gone),
-            node => node?,
+            reads => reads?,
         };
-        // A consumer that claims the item after this check sees it as lost.
-        match claim {
-            Ok(None) => {}
-            Err(error) if !error.is_no_auth() => return Err(error),
-            _ => return Ok(Fate::Claimed),
+        if acl.acl.iter().any(is_masked) {
+            return Err(Failure::new(format!(
+                "{letter}: the server masks the node's ACL, so it cannot be kept; authenticate \
+                 with --auth as a user who has ADMIN permission on the node"
+            )));
         }
         let mut data = node.data;
-        if !is_simple && let Some(len) = len_without_history(&data) {
-            data.truncate(len);
-        }
         let mut multi = client.multi();
         multi.delete(&letter).version(node.stat.version);
-        let create = multi.create(format!("{path}/{prefix}"), data);
+        if !is_simple {
+            // Creating the claim, or its missing parent, proves that no consumer holds it.
+            let proof = if locks.is_some() { &claim } else { &lock_path };
+            multi.create(proof, "");
+            multi.delete(proof);
+            data.truncate(len_without_history(&data).unwrap_or(data.len()));
+        }
+        let create = multi.create(&item, data).acl(acl.acl);
         let _ = create.mode(CreateMode::PersistentSequential);
-        match multi.commit().await.map_err(Error::from) {
-            Ok(_) => return Ok(Fate::Moved),
-            Err(error) if error.is_no_node() && error.path() != Some(&letter) => {
-                create_queue(client, path, is_simple).await?;
-            }
-            Err(error) if error.is_no_node() || error.is_bad_version() => {}
-            Err(error) if error.is_transient() && lost_replies < MAX_LOST_REPLIES => {
-                lost_replies += 1;
-            }
-            Err(error) => return Err(error),
+        let Err(error) = multi.commit().await.map_err(Error::from) else {
+            return Ok(Fate::Moved);
+        };
+        let failed_at = |path: &str| error.path() == Some(path);
+        let is_outdated = error.is_no_node()
+            || error.is_bad_version()
+            || error.is_node_exists() && failed_at(&lock_path);
+        if error.is_node_exists() && failed_at(&claim) {
+            return Ok(Fate::Claimed);
+        } else if error.is_no_node() && failed_at(&item) {
+            create_queue(client, path, is_simple).await?;
+        } else if error.is_transient() && lost_replies < MAX_LOST_REPLIES {
+            lost_replies += 1;
+        } else if !is_outdated {
+            return Err(error.into());
         }
     }
 }
