@@ -8,6 +8,7 @@
 //! | Module | Responsibility | Pure |
 //! |---|---|---|
 //! | [`wait_queue`] | Listing the contenders | |
+//! | [`blockers`] | Watching the nodes ahead | |
 //! | [`order`] | The names and the order of their nodes | yes |
 //! | [`kind`] | Recognizing a recipe by those names | yes |
 //! | [`participant`] | The public description of a contender | yes |
@@ -17,16 +18,17 @@
 //! 1. [`Contender::enqueue`] creates an ephemeral sequential node, and lists the children in the
 //!    same round trip.
 //! 2. [`Contender::find_predecessor`] finds the closest node in the list that blocks ours.
-//! 3. If there is one, [`Contender::wait_for_predecessor`] watches it until it changes. The
-//!    contender then lists the children again, unless it is known to be first.
+//! 3. If there is one, [`Contender::wait_for_predecessor`] watches it and the node before it, until
+//!    either changes. The contender then lists the children again, unless it is known to be first.
+//!    That listing normally falls into the predecessor's hold, so a handoff takes one round trip.
 //! 4. Once no node blocks ours, [`Contender::next_predecessor`] confirms that the session is alive.
 //! 5. [`WaitQueue::start_hold`] turns the node into a [`Hold`], which a background task monitors.
 //!
 //! Invariants:
 //!
-//! * A contender has at most two watches: one on its own node and one on its predecessor (or on the
-//!   parent, if the predecessor is unreadable). It never leaves a watch on a node that does not
-//!   exist.
+//! * A contender has at most three watches: on its own node, on its predecessor (or on the parent,
+//!   if the predecessor is unreadable), and on the node before that. It never leaves a watch on a
+//!   node that does not exist.
 //! * A contender acquires the lock only after listing the children in the session that owns its
 //!   node. The list must show either that its node is first, or that exactly one node is ahead of
 //!   it. In the second case, the deletion of that node must then be reported on the same
@@ -34,11 +36,13 @@
 //!   reports the lock as lost.)
 //! * A contender stops waiting when its session ends, even if no server responds.
 
+mod blockers;
 pub(crate) mod kind;
 pub(crate) mod order;
 pub(crate) mod participant;
 pub(crate) mod wait_queue;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -46,8 +50,9 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use zk_client::__private::BoxFuture;
 use zk_client::{CreateMode, EventKind};
-use zk_proto::{SessionId, ZPath, ZPathBuf};
+use zk_proto::{SessionId, ZPath};
 
+use crate::contender::blockers::{BlockerWatches, Blockers};
 use crate::contender::kind::conflict;
 use crate::contender::order::{Czxids, Turn};
 use crate::contender::wait_queue::{Listing, WaitQueue};
@@ -57,6 +62,7 @@ use crate::guard::hold::Hold;
 use crate::guard::hold_task::LastRead;
 use crate::guard::revocations::VersionedData;
 use crate::session::{AttemptError, ConnectionMonitor, WaitTimeout};
+use crate::znode::departure::Departure;
 use crate::znode::is_unreadable;
 use crate::znode::owned_node::{OwnedNode, is_same_node};
 
@@ -361,7 +367,7 @@ pub(crate) struct Contender {
     /// The number of contenders ahead of us as of the last check.
     position: usize,
     /// The predecessor that `refresh_position` found, so that the next wait need not list again.
-    known_predecessor: Option<ZPathBuf>,
+    known_predecessor: Option<Blockers>,
     /// Whether the path has been checked for semaphore leases. The check runs only once, when the
     /// contender joins. A semaphore that starts using the path later detects the conflict itself.
     leases_checked: bool,
@@ -388,7 +394,7 @@ impl Contender {
         };
         let (node, prefetched) =
             tokio::join!(biased; connection.retry_on_read_only(create), queue.listing());
-        let node = node?;
+        let node = node?.with_departure();
         let mut czxids = Czxids::default();
         czxids.insert(node.name(), node.stat().czxid);
         Ok(Self {
@@ -456,19 +462,20 @@ impl Contender {
         let session = self.session();
         let wait = async {
             let mut is_first = false;
+            let mut watches = BlockerWatches::default();
             // A timed wait must list the queue again, or it could time out on stale information.
-            if let Some(predecessor) = self.known_predecessor.take()
+            if let Some(blockers) = self.known_predecessor.take()
                 && timeout.is_unlimited()
             {
-                is_first = self.wait_for_predecessor(&predecessor).await?;
+                is_first = self.wait_for_predecessor(blockers, &mut watches).await?;
             }
-            while let Some(predecessor) = self.next_predecessor(is_first).await? {
+            while let Some(blockers) = self.next_predecessor(is_first).await? {
                 if timeout.is_expired() {
                     return Ok(false);
                 }
                 is_first = tokio::select! {
                     biased;
-                    waited = self.wait_for_predecessor(&predecessor) => waited?,
+                    waited = self.wait_for_predecessor(blockers, &mut watches) => waited?,
                     () = timeout.expired() => return Ok(false),
                 };
             }
@@ -498,8 +505,8 @@ impl Contender {
         self.node.session()
     }
 
-    /// Returns the node that this contender must wait for, or `None` if no node blocks it.
-    async fn find_predecessor(&mut self) -> Result<Option<ZPathBuf>, AttemptError> {
+    /// Returns the nodes that this contender must wait for, or `None` if no node blocks it.
+    async fn find_predecessor(&mut self) -> Result<Option<Blockers>, AttemptError> {
         loop {
             let prefetched = self.prefetched.take();
             let is_prefetched = prefetched.is_some();
@@ -537,8 +544,13 @@ impl Contender {
             match assessment.turn {
                 Turn::Granted => return Ok(None),
                 Turn::WaitFor(name) => {
-                    let predecessor = self.queue.path.join(name);
-                    return Ok(Some(predecessor.map_err(|_| AttemptError::NodeGone)?));
+                    let queue = &self.queue;
+                    let path_of = |name| queue.path.join(name).map_err(|_| AttemptError::NodeGone);
+                    let second = assessment.second.filter(|_| queue.looks_ahead());
+                    return Ok(Some(Blockers {
+                        predecessor: path_of(name)?,
+                        second: second.map(path_of).transpose()?,
+                    }));
                 }
                 // If the create was retried, the prefetched list may predate our node. List again.
                 Turn::NodeGone if is_prefetched => {}
@@ -578,14 +590,14 @@ impl Contender {
         );
     }
 
-    /// Returns the node that this contender must wait for, or `None` if it has acquired the lock.
+    /// Returns the nodes that this contender must wait for, or `None` if it has acquired the lock.
     ///
     /// Before returning `None`, this confirms that the session is alive. If the contender is
     /// already known to be first, set `is_first` to avoid listing the queue again.
     async fn next_predecessor(
         &mut self,
         mut is_first: bool,
-    ) -> Result<Option<ZPathBuf>, AttemptError> {
+    ) -> Result<Option<Blockers>, AttemptError> {
         loop {
             if is_first {
                 // Skip only one listing. If the session is not confirmed below, list again.
@@ -593,8 +605,8 @@ impl Contender {
                 self.position = 0;
                 self.is_new = false;
                 self.lease_nodes = None;
-            } else if let Some(predecessor) = self.find_predecessor().await? {
-                return Ok(Some(predecessor));
+            } else if let Some(blockers) = self.find_predecessor().await? {
+                return Ok(Some(blockers));
             }
             if self.last_read.watch.is_none() && !self.can_defer_own_read() {
                 self.watch_own_node().await?;
@@ -652,42 +664,26 @@ impl Contender {
 
     /// Waits for an event that may change our position. Returns `true` if our node is now known to
     /// be first.
-    async fn wait_for_predecessor(&mut self, predecessor: &ZPathBuf) -> Result<bool, AttemptError> {
-        let queue = Arc::clone(&self.queue);
-        let watched = queue.client.get_data(predecessor).watch().send();
-        // Pipeline both reads. The watch on our node is set before the wait starts.
-        let watched = if self.last_read.watch.is_none() {
-            let (own, watched) = tokio::join!(biased; self.watch_own_node(), watched);
-            own?;
-            watched
-        } else {
-            watched.await
-        };
-        let (mut predecessor_watch, predecessor_session) = match watched {
-            Ok((node, watch)) => {
-                let name = predecessor.name().unwrap_or_default();
-                let known = self.czxids.get(name);
-                if known.is_some_and(|czxid| czxid != node.stat.czxid) {
-                    // The predecessor was deleted and re-created manually, so it is now behind us
-                    // and may be waiting for us.
-                    self.czxids.insert(name, node.stat.czxid);
-                    return Ok(false);
-                }
-                (watch, node.stat.ephemeral_owner)
-            }
-            // The predecessor was deleted after the children were listed. No watch was set, so list
-            // them again.
-            Err(error) if error.is_no_node() => return Ok(false),
-            // The predecessor cannot be watched, but its deletion shows in the list of children.
-            Err(error) if is_unreadable(&error) => {
-                let names = [predecessor.name().unwrap_or_default(), self.node.name()];
-                queue.wait_until_any_gone(&names).await?;
-                return Ok(false);
-            }
-            Err(error) => return Err(error.into()),
-        };
+    async fn wait_for_predecessor(
+        &mut self,
+        mut blockers: Blockers,
+        watches: &mut BlockerWatches,
+    ) -> Result<bool, AttemptError> {
+        let name = blockers.predecessor.name().unwrap_or_default();
+        let departure = Departure::of(&self.queue.client, name);
+        if departure.is_some() {
+            // A predecessor in our own session is always followed by a listing.
+            blockers.second = None;
+        }
+        if !self.watch_blockers(&blockers, watches).await? {
+            return Ok(false);
+        }
+        let mut departure = pin!(OptionFuture::from(departure));
+        let predecessor = watches.predecessor.as_mut();
+        let predecessor = predecessor.expect("`watch_blockers` has set the watch");
         loop {
             let own_watch = OptionFuture::from(self.last_read.watch.as_mut());
+            let second = watches.second.as_mut().map(|second| &mut second.watch);
             tokio::select! {
                 biased;
                 Some(event) = own_watch => {
@@ -697,15 +693,68 @@ impl Contender {
                         return Err(self.node_gone_error());
                     }
                 }
-                event = &mut predecessor_watch => {
-                    let event = self.connection.check_event(event)?;
-                    let is_deleted = event.kind == EventKind::Deleted;
-                    return Ok(is_deleted && self.is_first_without_predecessor(predecessor_session));
+                event = &mut predecessor.watch => {
+                    let owner = predecessor.stat.ephemeral_owner;
+                    watches.predecessor = None;
+                    let is_deleted = self.connection.check_event(event)?.kind == EventKind::Deleted;
+                    return Ok(is_deleted && self.is_first_without_predecessor(owner));
                 }
+                Some(event) = OptionFuture::from(second) => {
+                    watches.second = None;
+                    self.connection.check_event(event)?;
+                    return Ok(false);
+                }
+                Some(()) = &mut departure => return Ok(false),
             }
             // Our node's data changed, which means that another client requested revocation before
             // we acquired the lock. Record the data and set the watch again.
             self.watch_own_node().await?;
+        }
+    }
+
+    /// Watches `blockers` and our own node. Returns `false` if the children must be listed again.
+    async fn watch_blockers(
+        &mut self,
+        blockers: &Blockers,
+        watches: &mut BlockerWatches,
+    ) -> Result<bool, AttemptError> {
+        let queue = Arc::clone(&self.queue);
+        let update = watches.update(&queue.client, blockers);
+        // Pipeline the reads. The watch on our node is set before the wait starts.
+        let errors = if self.last_read.watch.is_none() {
+            let (own, errors) = tokio::join!(biased; self.watch_own_node(), update);
+            own?;
+            errors
+        } else {
+            update.await
+        };
+        let name = blockers.predecessor.name().unwrap_or_default();
+        match errors.predecessor {
+            None => {}
+            // The node was deleted after the children were listed, so no watch was set.
+            Some(error) if error.is_no_node() => return Ok(false),
+            // The predecessor cannot be watched, but its deletion shows in the list of children.
+            Some(error) if is_unreadable(&error) => {
+                queue.wait_until_any_gone(&[name, self.node.name()]).await?;
+                return Ok(false);
+            }
+            Some(error) => return Err(error.into()),
+        }
+        if let Some(predecessor) = &watches.predecessor
+            && let Some(known) = self.czxids.get(name)
+            && known != predecessor.stat.czxid
+        {
+            // The predecessor was deleted and re-created manually, so it is now behind us and may
+            // be waiting for us.
+            self.czxids.insert(name, predecessor.stat.czxid);
+            return Ok(false);
+        }
+        match errors.second {
+            None => Ok(true),
+            Some(error) if error.is_no_node() => Ok(false),
+            // Without this watch, the handoff just takes another listing.
+            Some(error) if is_unreadable(&error) => Ok(true),
+            Some(error) => Err(error.into()),
         }
     }
 

@@ -14,8 +14,8 @@
 //! * Contenders are ordered by creation time. All clients see the same order at all times.
 //! * Children that are not contenders are ignored. Treating such a child as a contender could block
 //!   all clients, or let two clients hold the lock at once.
-//! * Each waiter watches only the closest node that blocks it. A release therefore wakes either a
-//!   single waiter, or a group of waiters that can share the lock.
+//! * Each waiter watches at most the two closest nodes that block it. A release therefore wakes
+//!   either two waiters, or a group of waiters that can share the lock.
 
 use std::collections::BTreeMap;
 
@@ -402,17 +402,18 @@ impl QueueRules {
             return Ok(Assessment {
                 turn: Turn::NodeGone,
                 position: 0,
+                second: None,
                 foreign,
             });
         };
         let mut position = 0;
-        let mut predecessor: Option<&Ranked<'c>> = None;
+        let mut predecessor = None;
+        let mut second = None;
         for blocker in contenders.iter().filter(|other| own.waits_for(other)) {
             position += 1;
             // The contenders are not sorted. The closest blocker is the one that sorts last.
-            if predecessor.is_none_or(|closest| blocker > closest) {
-                predecessor = Some(blocker);
-            }
+            second = second.max(predecessor.min(Some(blocker)));
+            predecessor = predecessor.max(Some(blocker));
         }
         let turn = match predecessor {
             None => Turn::Granted,
@@ -421,6 +422,7 @@ impl QueueRules {
         Ok(Assessment {
             turn,
             position,
+            second: second.map(|second| second.name),
             foreign,
         })
     }
@@ -501,6 +503,8 @@ pub(crate) struct Assessment<'c> {
     pub(crate) turn: Turn<'c>,
     /// The number of contenders that block this one, or 0 if its node is missing.
     pub(crate) position: usize,
+    /// The second closest of those contenders.
+    pub(crate) second: Option<&'c str>,
     /// The name of a child that is not a contender, if there is one. The caller logs a warning
     /// about this child and otherwise ignores it.
     pub(crate) foreign: Option<&'c str>,

@@ -105,6 +105,14 @@ impl WaitQueue {
         self.path.as_path()
     }
 
+    /// Returns whether a waiter also watches the node before its predecessor.
+    ///
+    /// That only helps if the listing after the predecessor's deletion can be skipped. The holder
+    /// of a semaphore's internal mutex needs that listing, because it counts the leases.
+    pub(crate) fn looks_ahead(&self) -> bool {
+        self.rules.is_append_only() && self.leases_path.is_none()
+    }
+
     /// Returns the data for a new contender node.
     pub(crate) fn data(&self) -> Bytes {
         match &self.data {

@@ -305,6 +305,8 @@ proptest! {
         for (index, own_name) in order.iter().enumerate() {
             let found = locks.assess(all(), own_name, &czxids).unwrap();
             prop_assert_eq!(found.position, index);
+            let second = index.checked_sub(2).map(|second| order[second].as_str());
+            prop_assert_eq!(found.second, second);
             match index.checked_sub(1) {
                 None => prop_assert_eq!(found.turn, Turn::Granted),
                 Some(before) => prop_assert_eq!(found.turn, Turn::WaitFor(&order[before])),
