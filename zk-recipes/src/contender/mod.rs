@@ -8,6 +8,7 @@
 //! | Module | Responsibility | Pure |
 //! |---|---|---|
 //! | [`wait_queue`] | Listing the contenders | |
+//! | [`local_wait`] | Waiting in memory, before a lock's contender joins the queue | |
 //! | [`blockers`] | Watching the nodes ahead | |
 //! | [`order`] | The names and the order of their nodes | yes |
 //! | [`kind`] | Recognizing a recipe by those names | yes |
@@ -38,6 +39,7 @@
 
 mod blockers;
 pub(crate) mod kind;
+mod local_wait;
 pub(crate) mod order;
 pub(crate) mod participant;
 pub(crate) mod wait_queue;

@@ -4,6 +4,7 @@
 //! the order, and [`contender`](crate::contender) implements waiting.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
@@ -45,8 +46,11 @@ pub(crate) struct WaitQueue {
     pub(crate) fail_on_session_loss: bool,
     /// The parent of the lease nodes, if this queue is a semaphore's internal mutex.
     pub(crate) leases_path: Option<ZPathBuf>,
-    /// Whether a contender has read its own node, which shows that the client's ACL allows it.
-    pub(crate) can_read_own_nodes: AtomicBool,
+    /// Whether the queue belongs to a key of a [`KeyedMutex`](crate::locks::KeyedMutex).
+    pub(crate) is_keyed: bool,
+    /// Whether a contender has read its own node, which shows that the client's ACL allows it. The
+    /// keys of a keyed mutex share this flag.
+    pub(crate) can_read_own_nodes: Arc<AtomicBool>,
 }
 
 /// The children of a queue's path, as seen by a contender.
@@ -97,7 +101,8 @@ impl WaitQueue {
             data: options.data,
             fail_on_session_loss: options.fail_on_session_loss,
             leases_path: None,
-            can_read_own_nodes: AtomicBool::new(false),
+            is_keyed: false,
+            can_read_own_nodes: Arc::default(),
         })
     }
 

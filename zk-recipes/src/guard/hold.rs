@@ -225,7 +225,10 @@ impl Hold {
         // Mark the lock as released first, so that no work relies on it while the delete is in
         // flight.
         self.mark_released();
-        let deleted = self.node.delete(&self.watcher.connection).await;
+        // The next task's create then follows the delete in the same round trip.
+        let on_sent = || self.shared.end_local_turn();
+        let connection = &self.watcher.connection;
+        let deleted = self.node.delete_and_then(connection, on_sent).await;
         if matches!(deleted, Err(AttemptError::NodeGone)) {
             self.shared.log.on_lost(LossReason::NodeDeleted);
         }
@@ -246,10 +249,12 @@ impl Hold {
 
 impl Drop for Hold {
     fn drop(&mut self) {
-        // `self.node` is dropped next, which deletes the node. The monitoring task runs until the
-        // node is gone.
+        // The monitoring task runs until the node is gone.
         if self.mark_released() == LockState::Lost(LossReason::NodeDeleted) {
             self.node.mark_gone();
         }
+        // The next task waits for this delete, so it must be queued first.
+        self.node.delete_in_background();
+        self.shared.end_local_turn();
     }
 }

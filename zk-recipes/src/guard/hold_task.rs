@@ -39,7 +39,7 @@ pub(super) struct Shared {
     pub(super) data: watch::Sender<VersionedData>,
     /// Set for a lock or lease, until the state is final.
     pub(super) activity: Mutex<Option<Activity>>,
-    /// Set for the lock of a key, until the state is final.
+    /// Set for an exclusive lock, until it is lost or its node is being deleted.
     pub(super) local_turn: Mutex<Option<LocalTurn>>,
 }
 
@@ -65,8 +65,8 @@ impl Shared {
         });
         if let LockState::Lost(loss) = next {
             self.log.on_lost(loss);
+            self.end_local_turn();
         }
-        drop(self.local_turn.lock().take_if(|_| next.is_final()));
         if let Some(activity) = self.activity.lock().take_if(|_| next.is_final()) {
             activity.finish(if next == LockState::Released {
                 "released"
@@ -75,6 +75,11 @@ impl Shared {
             });
         }
         next
+    }
+
+    /// Lets the client's next task join the lock's queue.
+    pub(super) fn end_local_turn(&self) {
+        *self.local_turn.lock() = None;
     }
 
     /// Records that the node is gone.

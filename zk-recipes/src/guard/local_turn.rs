@@ -1,29 +1,94 @@
-//! The queues in which the tasks of one client wait for a key of a `KeyedMutex`.
+//! The queues in which the tasks of one client wait before they join a lock's queue on the server.
 //!
-//! A task takes the key's [`LocalTurn`] before it creates a node, and the turn lasts until its hold
-//! ends. The client's other tasks wait in memory meanwhile. A key's queue exists only while a task
-//! holds the turn or waits for it.
+//! Every waiter on the server lists all the others, so a long queue there stops granting. A task
+//! therefore takes a [`LocalTurn`] before it creates a node, and keeps it as long as that node.
+//!
+//! Up to [`MAX_NODES`] tasks have a turn at once. Further ones wait in FIFO order, and each gets
+//! its turn only when no other task has one. A plain cap would not do: under overload, all the
+//! nodes would belong to tasks that are about to time out.
+//!
+//! A queue exists only while a task has a turn or waits for one.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::coop;
 use zk_client::__private::ClientExt as _;
 use zk_client::Client;
-use zk_proto::ZPathBuf;
+use zk_proto::{ZPath, ZPathBuf};
 
 use crate::sync::Mutex;
 
-/// The local queues of a client's busy keys, by server-side path.
-#[derive(Debug, Default)]
-struct LocalQueues(Mutex<BTreeMap<Arc<ZPathBuf>, Weak<LocalQueue>>>);
+/// How many tasks of a client may queue on the server, in strict order with other clients.
+const MAX_NODES: u32 = 16;
 
-/// The tasks of one client that hold or wait for one key. It removes itself from the map on drop.
+/// Identifies the contenders that exclude each other.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct QueueId {
+    server_path: ZPathBuf,
+    /// Locks on one path do not wait for each other if their nodes have different names.
+    marker: String,
+}
+
+/// The local queues of a client's busy locks.
+#[derive(Debug, Default)]
+struct LocalQueues(Mutex<BTreeMap<Arc<QueueId>, Weak<LocalQueue>>>);
+
+/// The tasks of one client that hold or wait for one lock. It removes itself from the map on drop.
 #[derive(Debug)]
-struct LocalQueue {
+pub(crate) struct LocalQueue {
     queues: Arc<LocalQueues>,
-    path: Arc<ZPathBuf>,
-    turn: Semaphore,
+    id: Arc<QueueId>,
+    /// The semaphore is fair, so no task gets a permit while an earlier one waits for all of them.
+    turns: Arc<Semaphore>,
+}
+
+impl LocalQueue {
+    /// Returns the queue of the contenders under `path` whose names end with `marker`.
+    pub(crate) fn of(client: &Client, path: ZPath<'_>, marker: &str) -> Arc<Self> {
+        let id = Arc::new(QueueId {
+            server_path: path.prepend_chroot(client.root().as_path()),
+            marker: marker.to_owned(),
+        });
+        let queues = client.extension::<LocalQueues>();
+        let mut by_id = queues.0.lock();
+        let entry = by_id.entry(Arc::clone(&id)).or_default();
+        entry.upgrade().unwrap_or_else(|| {
+            let queue = Arc::new(Self {
+                queues: Arc::clone(&queues),
+                id,
+                turns: Arc::new(Semaphore::new(MAX_NODES as usize)),
+            });
+            *entry = Arc::downgrade(&queue);
+            queue
+        })
+    }
+
+    /// Takes a turn if no task is waiting and one is free. A keyed lock needs all of them.
+    pub(crate) fn try_enter(self: &Arc<Self>, is_keyed: bool) -> Option<LocalTurn> {
+        let needed = if is_keyed { MAX_NODES } else { 1 };
+        let permits = Arc::clone(&self.turns).try_acquire_many_owned(needed);
+        Some(LocalTurn {
+            permits: permits.ok()?,
+            _queue: Arc::clone(self),
+        })
+    }
+
+    /// Waits until the client's earlier holders and waiters are done, and takes all turns.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe. The task loses its place.
+    pub(crate) async fn enter_alone(self: Arc<Self>) -> LocalTurn {
+        let permits = Arc::clone(&self.turns).acquire_many_owned(MAX_NODES);
+        // An exhausted cooperative budget must not make a free lock look taken.
+        let permits = coop::unconstrained(permits).await;
+        LocalTurn {
+            permits: permits.expect("the semaphore is never closed"),
+            _queue: self,
+        }
+    }
 }
 
 impl Drop for LocalQueue {
@@ -31,46 +96,25 @@ impl Drop for LocalQueue {
         let mut queues = self.queues.0.lock();
         // Another task may have found this queue dead and replaced it. Keep such a newer entry.
         if queues
-            .get(&self.path)
+            .get(&self.id)
             .is_some_and(|queue| queue.strong_count() == 0)
         {
-            queues.remove(&self.path);
+            queues.remove(&self.id);
         }
     }
 }
 
-/// The right to have a node in a key's queue on the server.
+/// The right to have a node in a lock's queue on the server.
 #[derive(Debug)]
-pub(crate) struct LocalTurn(Arc<LocalQueue>);
-
-impl LocalTurn {
-    /// Waits until the client's earlier holders and waiters of the key at `path` are done.
-    pub(crate) async fn wait(client: &Client, path: &Arc<ZPathBuf>) -> Self {
-        let queues = client.extension::<LocalQueues>();
-        let queue = {
-            let mut by_path = queues.0.lock();
-            let entry = by_path.entry(Arc::clone(path)).or_default();
-            entry.upgrade().unwrap_or_else(|| {
-                let queue = Arc::new(LocalQueue {
-                    queues: Arc::clone(&queues),
-                    path: Arc::clone(path),
-                    turn: Semaphore::new(1),
-                });
-                *entry = Arc::downgrade(&queue);
-                queue
-            })
-        };
-        // An exhausted cooperative budget must not make a free key look taken.
-        let permit = tokio::task::coop::unconstrained(queue.turn.acquire()).await;
-        // The permit borrows the queue, so it cannot be stored. `Drop` adds it back.
-        permit.expect("the semaphore is never closed").forget();
-        Self(queue)
-    }
+pub(crate) struct LocalTurn {
+    permits: OwnedSemaphorePermit,
+    _queue: Arc<LocalQueue>,
 }
 
-impl Drop for LocalTurn {
-    fn drop(&mut self) {
-        self.0.turn.add_permits(1);
+impl LocalTurn {
+    /// Keeps only one turn, so that new tasks queue on the server again once none waits in memory.
+    pub(crate) fn admit_others(&mut self) {
+        drop(self.permits.split(self.permits.num_permits() - 1));
     }
 }
 

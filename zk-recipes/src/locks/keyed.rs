@@ -1,6 +1,8 @@
 //! [`KeyedMutex`], a family of mutexes with one lock per key.
 
 use std::fmt::{self, Write as _};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use zk_client::{Client, IntoPath};
 use zk_proto::{ZPath, ZPathBuf};
@@ -55,6 +57,7 @@ pub(crate) const MAX_KEY_BYTES: usize = 256;
 pub struct KeyedMutex {
     path: ZPathBuf,
     template: MutexBuilder,
+    can_read_own_nodes: Arc<AtomicBool>,
 }
 
 impl MutexBuilder {
@@ -67,6 +70,7 @@ impl MutexBuilder {
         Ok(KeyedMutex {
             path: self.clone().build()?.path().to_owned(),
             template: self,
+            can_read_own_nodes: Arc::default(),
         })
     }
 }
@@ -98,8 +102,10 @@ impl KeyedMutex {
         check_limit(self.path.as_str(), key.as_ref().len(), MAX_KEY_BYTES)?;
         let path = self.path.join(&escape(key.as_ref()));
         let path = path.expect("an escaped key is a valid node name");
-        let mut lock = QueueLock::new(self.template.queue(path.as_str())?, LockKind::Mutex);
-        lock.is_keyed = true;
+        let mut queue = self.template.queue(path.as_str())?;
+        queue.is_keyed = true;
+        queue.can_read_own_nodes = Arc::clone(&self.can_read_own_nodes);
+        let lock = QueueLock::new(queue, LockKind::Mutex);
         Ok(InterProcessMutex { lock })
     }
 }

@@ -4,7 +4,7 @@
 //! acquires the internal mutex under `locks`, then creates one node under `leases` for each lease
 //! it needs. A lease is granted once the number of lease nodes is within the semaphore's limit. As
 //! a result, only the mutex holder waits for a lease to be returned, while all other clients wait
-//! for the mutex.
+//! for the mutex. A task takes a [local turn](crate::guard::local_turn) for its node in that mutex.
 //!
 //! Invariants:
 //!
@@ -16,7 +16,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until};
 use zk_client::__private::BoxFuture;
 use zk_client::{Client, CreateMode};
 use zk_proto::{ZPath, ZPathBuf};
@@ -272,8 +271,9 @@ impl Semaphore {
         timeout: &WaitTimeout,
     ) -> Result<Option<Vec<Hold>>, Error> {
         let locks = &self.locks;
+        let grace = WaitTimeout::new(MUTEX_GRACE_PERIOD);
         loop {
-            let failure = match self.acquire_once(requested, timeout).await {
+            let failure = match self.acquire_once(requested, timeout, &grace).await {
                 Ok(holds) => return Ok(holds),
                 Err(AcquireError::Count(error)) => return Err(error),
                 Err(AcquireError::Attempt(error)) => error,
@@ -285,14 +285,28 @@ impl Semaphore {
         }
     }
 
+    /// Waits in memory and then on the server. The timer of `grace` starts after `timeout`, and
+    /// covers both waits.
     async fn acquire_once(
         &self,
         requested: u32,
         timeout: &WaitTimeout,
+        grace: &WaitTimeout,
     ) -> Result<Option<Vec<Hold>>, AcquireError> {
+        let give_up = || async {
+            timeout.expired().await;
+            if self.may_outlast_timeout(requested, grace).await? {
+                self.wait_until_blocked(requested, grace).await?;
+            }
+            Ok::<_, AcquireError>(())
+        };
         loop {
+            let Some(turn) = self.locks.wait_local_turn(give_up()).await? else {
+                return Ok(None);
+            };
             let mut lock = Contender::enqueue(&self.locks).await?;
-            if !self.wait_for_mutex(&mut lock, requested, timeout).await? {
+            let is_locked = self.wait_for_mutex(&mut lock, requested, timeout, grace);
+            if !is_locked.await? {
                 lock.leave().await?;
                 return Ok(None);
             }
@@ -302,7 +316,7 @@ impl Semaphore {
             let (lock, _watch, connection) = lock.into_parts();
             let client = self.leases.client.with_session(lock.session());
             let unlock = async {
-                match lock.delete(&connection).await {
+                match lock.delete_and_then(&connection, || drop(turn)).await {
                     // It does not matter if the mutex node was deleted, as it is no longer needed.
                     Err(AttemptError::NodeGone) => Ok(()),
                     deleted => deleted,
@@ -327,38 +341,54 @@ impl Semaphore {
     }
 
     /// Waits for the internal mutex. Returns `false` on timeout.
-    ///
-    /// While enough leases are free, the clients ahead of this one each hold the mutex for only a
-    /// round trip or two, so the wait continues past the timeout. It polls the leases instead of
-    /// watching them, because every new lease would wake every waiter.
     async fn wait_for_mutex(
         &self,
         lock: &mut Contender,
         requested: u32,
         timeout: &WaitTimeout,
+        grace: &WaitTimeout,
     ) -> Result<bool, AcquireError> {
         if lock.wait_turn(timeout).await? {
             return Ok(true);
         }
-        let give_up = Instant::now() + MUTEX_GRACE_PERIOD;
-        if !self.has_free_leases(requested).await? {
+        if !self.may_outlast_timeout(requested, grace).await? {
             return Ok(false);
         }
-        let blocked = async {
-            let mut interval = FIRST_RECOUNT_INTERVAL;
-            loop {
-                sleep_until(give_up.min(Instant::now() + interval)).await;
-                if Instant::now() >= give_up || !self.has_free_leases(requested).await? {
-                    return Ok(false);
-                }
-                interval *= 2;
-            }
-        };
         let no_timeout = WaitTimeout::default();
         tokio::select! {
             biased;
             acquired = lock.wait_turn(&no_timeout) => Ok(acquired?),
-            blocked = blocked => blocked,
+            blocked = self.wait_until_blocked(requested, grace) => blocked.map(|()| false),
+        }
+    }
+
+    /// Returns whether an expired wait continues. Starts the timer of `grace`.
+    ///
+    /// While enough leases are free, the clients ahead of this one each hold the mutex for only a
+    /// round trip or two.
+    async fn may_outlast_timeout(
+        &self,
+        requested: u32,
+        grace: &WaitTimeout,
+    ) -> Result<bool, AcquireError> {
+        Ok(!grace.is_expired() && self.has_free_leases(requested).await?)
+    }
+
+    /// Waits until an expired wait must end. This polls the leases instead of watching them,
+    /// because every new lease would wake every waiter.
+    async fn wait_until_blocked(
+        &self,
+        requested: u32,
+        grace: &WaitTimeout,
+    ) -> Result<(), AcquireError> {
+        let mut interval = FIRST_RECOUNT_INTERVAL;
+        loop {
+            // Either way, the check below decides.
+            let _ = tokio::time::timeout(interval, grace.expired()).await;
+            if !self.may_outlast_timeout(requested, grace).await? {
+                return Ok(());
+            }
+            interval *= 2;
         }
     }
 

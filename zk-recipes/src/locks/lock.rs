@@ -12,8 +12,8 @@
 //! * If the caller runs under a guard of the same lock, it [reenters](QueueLock::reentry). It waits
 //!   only for other nested acquisitions, and then shares that guard's node. A reader inside the
 //!   write lock normally gets [a separate node](QueueLock::downgrade) instead.
-//! * Otherwise it creates a node in the queue and waits for the contenders ahead. A keyed lock
-//!   first waits for its [`LocalTurn`].
+//! * Otherwise it creates a node in the queue and waits for the contenders ahead. An exclusive
+//!   lock first waits for its [local turn](crate::guard::local_turn).
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -30,7 +30,6 @@ use crate::contender::wait_queue::WaitQueue;
 use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::hold::Hold;
 use crate::guard::level::Level;
-use crate::guard::local_turn::LocalTurn;
 use crate::guard::location::Location;
 use crate::guard::reentrancy::{self, Nesting};
 use crate::guard::share::{Grant, Lock, LockKind, Share, deepest};
@@ -52,8 +51,6 @@ pub(super) struct QueueLock {
     pub(super) queue: Arc<WaitQueue>,
     location: Location,
     lock: Arc<Lock>,
-    /// Whether the lock belongs to a [`KeyedMutex`](crate::locks::KeyedMutex).
-    pub(super) is_keyed: bool,
 }
 
 /// How long to wait for other contenders.
@@ -95,7 +92,6 @@ impl QueueLock {
                 user_client: queue.user_client.clone(),
             }),
             queue: Arc::new(queue),
-            is_keyed: false,
         }
     }
 
@@ -111,7 +107,7 @@ impl QueueLock {
                 LockKind::Write => "write",
             },
             path: self.path(),
-            is_keyed: self.is_keyed,
+            is_keyed: self.queue.is_keyed,
         }
     }
 
@@ -188,17 +184,17 @@ impl QueueLock {
         if let Some(reentry) = self.reentry()? {
             return Box::pin(self.reenter(reentry, timeout)).await;
         }
-        // The wait is large. Boxing it keeps deeply nested calls from overflowing the stack.
+        // The waits are large. Boxing them keeps deeply nested calls from overflowing the stack,
+        // and a task that waits in memory allocates only the first.
         let wait = Box::pin(async {
-            if !self.is_keyed {
-                return join_queue().await;
+            if self.lock.kind == LockKind::Read {
+                return Box::pin(join_queue()).await;
             }
-            let turn = tokio::select! {
-                biased;
-                turn = LocalTurn::wait(&self.queue.client, &self.location.path) => turn,
-                () = timeout.expired() => return Ok(None),
+            let timed_out = self.queue.wait_timed_out(timeout);
+            let Some(turn) = self.queue.wait_local_turn(timed_out).await? else {
+                return Ok(None);
             };
-            let hold = join_queue().await?;
+            let hold = Box::pin(join_queue()).await?;
             if let Some(hold) = &hold {
                 hold.keep_until_ended(turn);
             }
@@ -455,7 +451,8 @@ macro_rules! acquiring {
 
             #[doc = concat!("Returns ", $who, " and waiters, in queue order.")]
             ///
-            /// The list is a snapshot. It is not updated when participants join or leave.
+            /// The list is a snapshot. It is not updated when participants join or leave. It omits
+            /// the tasks that [wait in memory](crate::InterProcessMutex#many-waiters).
             ///
             /// The result [may be stale](crate#stale-reads).
             ///

@@ -86,6 +86,13 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 /// a `join!`. The second call waits forever, as with tokio's mutex, and logs a warning after five
 /// seconds. To nest `acquire` and `release`, as Java code does, use a [`handle`](Self::handle).
 ///
+/// # Many waiters
+///
+/// Up to 16 tasks of one client queue on the server. Further ones wait in memory, in FIFO order,
+/// and each joins the server's queue when the client has no other node there. Other clients then
+/// take turns with this one, and [`participants`](Self::participants) omits the tasks in memory.
+/// The same applies to write locks, and to the waiters of a semaphore.
+///
 /// # Other recipes on the same path
 ///
 /// A [`LeaderSelector`](crate::LeaderSelector), from either this crate or Curator, uses the same

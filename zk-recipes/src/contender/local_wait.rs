@@ -1,0 +1,66 @@
+//! Waiting in memory for a [`LocalTurn`], so that the wait ends as it would on the server.
+
+use crate::contender::wait_queue::WaitQueue;
+use crate::guard::local_turn::{LocalQueue, LocalTurn};
+use crate::session::{AttemptError, ConnectionMonitor, WaitTimeout};
+
+impl WaitQueue {
+    /// Waits until the caller may create a node. Returns `None` if `give_up` completes first.
+    ///
+    /// `give_up` is polled only if the caller has to wait.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe if `give_up` is.
+    pub(crate) async fn wait_local_turn<E: From<AttemptError>>(
+        &self,
+        give_up: impl Future<Output = Result<(), E>>,
+    ) -> Result<Option<LocalTurn>, E> {
+        let local = LocalQueue::of(&self.client, self.path(), self.rules.marker());
+        if let Some(turn) = local.try_enter(self.is_keyed) {
+            return Ok(Some(turn));
+        }
+        let wait = async {
+            let mut turn = tokio::select! {
+                biased;
+                turn = local.enter_alone() => turn,
+                gave_up = give_up => return gave_up.map(|()| None),
+            };
+            // The last task may have left its node to the background worker.
+            self.flush_deletes().await;
+            turn.admit_others();
+            Ok(Some(turn))
+        };
+        tokio::select! {
+            biased;
+            // This comes first, because the same event frees the turns of the tasks ahead.
+            error = self.session_failure() => Err(error.into()),
+            turn = wait => turn,
+        }
+    }
+
+    /// Waits until `timeout` has expired and the server has replied since.
+    ///
+    /// Without a reply, the tasks ahead may be stuck in an outage rather than behind a holder.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub(crate) async fn wait_timed_out(&self, timeout: &WaitTimeout) -> Result<(), AttemptError> {
+        timeout.expired().await;
+        self.client.exists(self.path()).send().await?;
+        Ok(())
+    }
+
+    /// Waits for a change of the session that would fail a waiter on the server.
+    async fn session_failure(&self) -> AttemptError {
+        let mut connection = ConnectionMonitor::new(&self.client);
+        if self.fail_on_session_loss
+            && let Some(session) = connection.wait_session().await
+        {
+            return connection.wait_session_end(session).await.into();
+        }
+        connection.wait_final().await;
+        AttemptError::Closed
+    }
+}
