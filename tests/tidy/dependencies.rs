@@ -74,7 +74,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 8] = [
 /// with good reason.
 const TREE_LIMITS: [(&str, &[&str], usize); 9] = [
     ("zk-proto", &[], 7),
-    ("zk-client", &[], 27),
+    ("zk-client", &[], 28),
     ("zk-client", &["--features", "sasl"], 44),
     ("zk-client", &["--features", "rustls"], 60),
     ("zk-recipes", &[], 32),

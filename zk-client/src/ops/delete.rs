@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use futures_util::future::try_join_all;
 use pin_project_lite::pin_project;
 use zk_proto::session::{
     DeleteRequest, MultiOp, MultiRequest, MultiResponse, MultiResult, StatResponse,
@@ -32,6 +33,8 @@ const MAX_RECURSIVE_PASSES: u32 = 16;
 /// below the default `jute.maxbuffer`.
 const DEFAULT_BATCH_NODES: usize = 256;
 const MAX_BATCH_BYTES: usize = 128 * 1024;
+/// The number of listings that a recursive delete pipelines.
+const MAX_CONCURRENT_LISTINGS: usize = 256;
 
 pin_project! {
     /// Builder for deleting a node, created by [`Client::delete`].
@@ -470,27 +473,37 @@ async fn delete(
 async fn descendants(
     client: &Client,
     root: &str,
-    budget: &mut RetryBudget,
+    budget: &RetryBudget,
 ) -> Result<Vec<String>, Error> {
-    let mut found = Vec::new();
-    let mut next = 0;
-    let mut parent = root.to_owned();
-    loop {
-        let path = ViewPath::new(client, OpCode::GET_CHILDREN2, parent.as_str().into())?;
-        match Call::read(client, OpCode::GET_CHILDREN2, Some(&path))
-            .send_with_budget(budget, &path.unwatched_request())
-            .await
-        {
-            Ok(reply) => found.extend(decode_names(&reply)?.iter().map(|name| join(&parent, name))),
-            Err(error) if error.is_no_node() => {}
-            Err(error) => return Err(error),
-        }
-        let Some(path) = found.get(next) else {
-            return Ok(found);
-        };
-        parent.clone_from(path);
-        next += 1;
+    let mut found = children(client, root, budget.clone()).await?;
+    let mut listed = 0;
+    while listed < found.len() {
+        let parents = found[listed..].iter().take(MAX_CONCURRENT_LISTINGS);
+        // One disconnect fails all pipelined listings, so each counts its own retries.
+        let listings = parents.map(|parent| children(client, parent, budget.clone()));
+        let listings = try_join_all(listings).await?;
+        listed += listings.len();
+        found.extend(listings.into_iter().flatten());
     }
+    Ok(found)
+}
+
+/// Returns the paths of the children of `parent`, which may be missing.
+async fn children(
+    client: &Client,
+    parent: &str,
+    mut budget: RetryBudget,
+) -> Result<Vec<String>, Error> {
+    let path = ViewPath::new(client, OpCode::GET_CHILDREN2, parent.into())?;
+    let names = match Call::read(client, OpCode::GET_CHILDREN2, Some(&path))
+        .send_with_budget(&mut budget, &path.unwatched_request())
+        .await
+    {
+        Ok(reply) => decode_names(&reply)?,
+        Err(error) if error.is_no_node() => Vec::new(),
+        Err(error) => return Err(error),
+    };
+    Ok(names.iter().map(|name| join(parent, name)).collect())
 }
 
 /// Reverses `paths` and splits them into batches that each fit in one transaction.

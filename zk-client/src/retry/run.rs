@@ -248,8 +248,9 @@ impl RetryMode {
 
 /// Tracks the remaining retries and the deadline of an operation.
 ///
-/// All requests of the operation share one budget.
-#[derive(Debug)]
+/// All requests of the operation share one budget. Concurrent ones use clones, which have the same
+/// deadline.
+#[derive(Clone, Debug)]
 pub(crate) struct RetryBudget {
     retries: RetryMode,
     /// When the operation started, if tracked. See [`RetryMode::start_time`].

@@ -1,7 +1,12 @@
 //! Tests of guaranteed, background, idempotent and recursive deletes.
 
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use testkit::proxy::RequestFate;
 use testkit::wait::with_timeout;
-use zk_client::{ErrorCode, OpCode, Outcome, zpath};
+use tokio::time::Instant;
+use zk_client::{Client, ErrorCode, OpCode, Outcome, zpath};
 
 use super::{children, direct, lose_reply, lose_requests, start, start_retrying, wait_children};
 use crate::support::{assert_code, create_all, until};
@@ -128,4 +133,40 @@ async fn recursive_delete_removes_concurrently_created_children() {
     assert_eq!(delete("/").await.unwrap_err().outcome(), Outcome::NotDone);
     // Two for the subtree, one for the missing node, and none for the root.
     assert_eq!(proxy.request_count(DELETE), 3);
+}
+
+/// Creates `/t` with `groups` children, which have 99 children each.
+async fn create_tree(client: &Client, groups: u32) {
+    client.create("/t", "").await.unwrap();
+    for group in 0..groups {
+        let group = format!("/t/{group}");
+        client.create(&group, "").await.unwrap();
+        let leaves = (0..99).map(|leaf| client.create(format!("{group}/{leaf}"), ""));
+        assert!(join_all(leaves).await.iter().all(Result::is_ok));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn recursive_delete_takes_one_round_trip_per_hundred_nodes() {
+    const ROUND_TRIP: Duration = Duration::from_millis(10);
+    for groups in [3, 30] {
+        let (server, proxy, client) = start().await;
+        create_tree(&client, groups).await;
+        proxy.latency(ROUND_TRIP / 2);
+        let started = Instant::now();
+        client.delete("/t").with_children().await.unwrap();
+        // The constant covers the depth of the tree.
+        assert!(started.elapsed() <= ROUND_TRIP * (groups + 4));
+        assert!(children(&server, "/").await.is_empty());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn disconnect_among_pipelined_listings_does_not_use_up_the_retries() {
+    let (server, proxy, client) = start().await;
+    create_tree(&client, 3).await;
+    proxy.disconnect_at_request(OpCode::GET_CHILDREN2, 10, RequestFate::Withheld);
+    client.delete("/t").with_children().await.unwrap();
+    assert_eq!(proxy.accepted(), 2);
+    assert!(children(&server, "/").await.is_empty());
 }
