@@ -4,9 +4,12 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
 use testkit::options::Options;
-use testkit::wait::wait_until;
+use testkit::proxy::{Direction, Proxy};
+use testkit::wait::{wait_until, with_timeout};
+use tests::recipe_support::wait_for;
+use zk_client::OpCode;
 
-use crate::support::{Fixture, assert_contains, assert_starts_with, words, zk};
+use crate::support::{Fixture, Process, assert_contains, assert_starts_with, words, zk};
 use crate::terminal::Terminal;
 
 #[test]
@@ -252,6 +255,33 @@ fn zk_exits_silently_with_sigpipe_status_when_stdout_is_closed() {
     });
     let output = watch.finish();
     output.assert_exit(141, "");
+}
+
+/// No reply arrives while the proxy is stalled, so only pipelined requests are counted.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recursive_set_acl_pipelines_its_requests_and_lists_no_leaf() {
+    for leaves in [10, 100] {
+        let fixture = Fixture::start();
+        let client = fixture.client().await;
+        for leaf in 0..leaves {
+            let create = client.create(format!("/a/b/{leaf}"), "");
+            create.with_parents().await.unwrap();
+        }
+        // Only the new ACL permits the listing of this node.
+        fixture.run_ok("setAcl /a/b world:anyone:a");
+        let proxy = Proxy::start(fixture.addr);
+        let stall_replies = async { proxy.stall(Direction::ToClient, true) };
+        let stalled = proxy.before_request(OpCode::SET_ACL, 3, stall_replies);
+        let command = zk(proxy.addr(), &words("setAcl -R /a world:anyone:ra"));
+        let spawn = async { Process::spawn(command) };
+        let ((), process) = tokio::join!(biased; with_timeout(stalled), spawn);
+        let are_sent = async || proxy.request_count(OpCode::SET_ACL) == 2 + leaves;
+        wait_for("all leaves are in flight", are_sent).await;
+        proxy.heal();
+        process.finish().assert_exit(0, "");
+        assert_eq!(proxy.request_count(OpCode::GET_CHILDREN2), 2);
+        fixture.assert_prints("getAcl /a/b/9", "world:anyone:ra\n");
+    }
 }
 
 #[test]

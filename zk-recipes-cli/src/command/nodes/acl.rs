@@ -1,8 +1,11 @@
 //! ACL and authentication commands: `getAcl`, `setAcl`, `addauth` and `whoami`.
 
 use clap::Args;
+use futures_util::future::join_all;
 use secrecy::SecretString;
+use zk_client::{Acl, Client};
 
+use super::walk::MAX_CONCURRENT_REQUESTS;
 use crate::failure::Failure;
 use crate::output::{Output, view};
 use crate::permissions::parse_acl;
@@ -93,26 +96,8 @@ impl SetAcl {
             set = set.version(version);
         }
         let stat = set.await?;
-        let mut pending = if self.recursive {
-            vec![path.to_owned()]
-        } else {
-            Vec::new()
-        };
-        while let Some(parent) = pending.pop() {
-            let children = match client.get_children(&parent).await {
-                Ok(children) => children.names,
-                // The node was deleted concurrently.
-                Err(error) if error.is_no_node() => continue,
-                Err(error) => return Err(error.into()),
-            };
-            for name in children {
-                let child = format!("{}/{name}", parent.trim_end_matches('/'));
-                match client.set_acl(&child, acl.clone()).await {
-                    Ok(_) => pending.push(child),
-                    Err(error) if error.is_no_node() => {}
-                    Err(error) => return Err(error.into()),
-                }
-            }
+        if self.recursive {
+            set_descendants(client, path, &acl).await?;
         }
         let show_stat = self.stat;
         Ok(output.print(&view::Written {
@@ -121,6 +106,44 @@ impl SetAcl {
             show_stat,
         })?)
     }
+}
+
+/// Sets the ACL of every node below `root`, with pipelined requests.
+///
+/// Each node is listed after its ACL is set, because only the new ACL may permit that.
+async fn set_descendants(client: &Client, root: &str, acl: &[Acl]) -> Result<(), Failure> {
+    let mut pending = child_paths(client, root).await?;
+    while !pending.is_empty() {
+        let batch = pending.split_off(pending.len().saturating_sub(MAX_CONCURRENT_REQUESTS));
+        let updates = batch.iter().map(|path| set_and_list(client, path, acl));
+        for children in join_all(updates).await {
+            pending.extend(children?);
+        }
+    }
+    Ok(())
+}
+
+/// Sets the ACL of a node that may have been deleted, and returns the paths of its children.
+async fn set_and_list(client: &Client, path: &str, acl: &[Acl]) -> Result<Vec<String>, Failure> {
+    match client.set_acl(path, acl.to_vec()).await {
+        Ok(stat) if stat.num_children > 0 => child_paths(client, path).await,
+        Err(error) if !error.is_no_node() => Err(error.into()),
+        _ => Ok(Vec::new()),
+    }
+}
+
+async fn child_paths(client: &Client, parent: &str) -> Result<Vec<String>, Failure> {
+    let names = match client.get_children(parent).await {
+        Ok(children) => children.names,
+        // The node was deleted concurrently.
+        Err(error) if error.is_no_node() => Vec::new(),
+        Err(error) => return Err(error.into()),
+    };
+    let parent = parent.trim_end_matches('/');
+    Ok(names
+        .iter()
+        .map(|name| format!("{parent}/{name}"))
+        .collect())
 }
 
 /// Print the identities that this session is authenticated as

@@ -8,8 +8,8 @@ use zk_client::{Client, Stat};
 
 use crate::failure::Failure;
 
-/// Maximum number of `get_children` requests in flight.
-const MAX_CONCURRENT_REQUESTS: usize = 256;
+/// Maximum number of requests in flight.
+pub(super) const MAX_CONCURRENT_REQUESTS: usize = 256;
 /// Maximum number of nodes per batch. This also limits concurrent reads in callers that fetch the
 /// data of a whole batch at once.
 pub(super) const MAX_BATCH_NODES: usize = 64;
