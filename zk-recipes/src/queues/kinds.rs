@@ -56,7 +56,7 @@ macro_rules! common_methods {
         /// Returns up to `count` items from the front of the queue, in order, without removing
         /// them.
         ///
-        /// Sends one request per item. Unreadable nodes are skipped.
+        /// Lists the queue, and reads 32 items per request. Unreadable nodes are skipped.
         ///
         /// The result [may be stale](crate#stale-reads).
         ///

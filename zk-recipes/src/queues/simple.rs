@@ -3,6 +3,7 @@
 //! Each item is removed from the queue before it is processed. This module finds the items and
 //! waits for new ones. A [`Removal`] deletes one, and outlives a call that is canceled.
 
+mod key_cache;
 mod removal;
 
 use std::collections::BTreeSet;
@@ -15,19 +16,20 @@ use tokio::sync::watch;
 use tokio::task::coop;
 use tokio::time::Instant;
 use zk_client::__private::BoxFuture;
-use zk_client::{Client, EventKind, IntoPath, Outcome, ZPath, Zxid};
+use zk_client::{Client, EventKind, IntoPath, Outcome, ZPath};
 
+use self::key_cache::{KeyCache, Refill};
 use self::removal::Removal;
 use super::backlog::{IDLE_PAUSE_ROUND_TRIPS, herd_pause};
 use super::builder::{FromShared, HasSource, Queue, QueueBuilder, RawQueue};
 use super::consumer::{DeliveryMode, QueueConsumer, Source};
 use super::failures::FailureCursor;
 use super::kinds::common_methods;
-use super::names::{ItemKey, Kind};
+use super::names::Kind;
 use super::put::Put;
 use super::serializer::{IntoItem, Serializer};
 use super::shared::Shared;
-use super::store::{ItemStore, Listing, QueuedItem};
+use super::store::{ItemStore, QueuedItem};
 use crate::error::Error;
 use crate::operation::resumable::Resumable;
 use crate::operation::{Operation, WriteFlag};
@@ -68,27 +70,12 @@ pub struct SimpleDistributedQueue {
     shared: Arc<Shared>,
     cache: Arc<Mutex<KeyCache>>,
     removals: Arc<Resumable<Removed>>,
-    listings: Arc<Resumable<Result<Listing, zk_client::Error>>>,
+    refill: Arc<Refill>,
     failures: FailureCursor,
 }
 
 /// The data of a removed item, or `None` if nothing was removed.
 type Removed = Result<Option<Bytes>, Error>;
-
-/// What a queue remembers between takes.
-#[derive(Debug, Default)]
-struct KeyCache {
-    /// The items from the most recent listing that this queue has not tried to remove yet. Items
-    /// that were added later sort after all of them.
-    keys: BTreeSet<ItemKey>,
-    /// The [`pzxid`](Listing::pzxid) of that listing.
-    listed_at: Zxid,
-    /// The items that could not be read. Each is reported once and then skipped.
-    unreadable: BTreeSet<ItemKey>,
-    has_reported_wrong_kind: bool,
-    /// Whether the last attempt to remove an item succeeded.
-    has_won: bool,
-}
 
 impl Queue for SimpleDistributedQueue {
     type Item = Bytes;
@@ -111,7 +98,7 @@ impl FromShared for SimpleDistributedQueue {
             shared,
             cache: Arc::default(),
             removals: Arc::default(),
-            listings: Arc::default(),
+            refill: Arc::default(),
         }
     }
 }
@@ -408,34 +395,11 @@ impl SimpleDistributedQueue {
 
     /// Lists the queue and caches its items. Returns `false` if there are none.
     async fn refill(&self) -> Result<bool, Error> {
-        // The listing of a canceled call is too old to show that the queue is empty.
-        if let Some(listing) = self.listings.resume()
-            && self.cache_listing(listing.await)?
-        {
-            return Ok(true);
-        }
-        let store = Arc::clone(&self.shared.store);
-        let listing = self.listings.start(async move { store.list().await }, ());
-        self.cache_listing(listing.await)
-    }
-
-    fn cache_listing(&self, listing: Result<Listing, zk_client::Error>) -> Result<bool, Error> {
-        let mut listing = listing.map_err(|error| not_taken(&self.shared.store, error))?;
-        let mut cache = self.cache.lock();
-        // An unreadable item that still exists stays skipped, so it is taken out of the listing.
-        cache.unreadable.retain(|key| listing.keys.remove(key));
-        if !listing.keys.is_empty() {
-            cache.keys = listing.keys;
-            cache.listed_at = listing.pzxid;
-            return Ok(true);
-        }
-        if let Some(error) = listing.wrong_kind
-            && !cache.has_reported_wrong_kind
-        {
-            cache.has_reported_wrong_kind = true;
-            return Err(error);
-        }
-        Ok(false)
+        let store = &self.shared.store;
+        let has_items = self.refill.run(store, &self.cache).await;
+        let has_items = has_items.map_err(|error| not_taken(store, error))?;
+        self.cache.lock().check_kind()?;
+        Ok(has_items)
     }
 }
 

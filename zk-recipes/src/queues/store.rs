@@ -24,7 +24,10 @@ use crate::error::{Error, ErrorKind, QueueError};
 use crate::operation::WriteFlag;
 use crate::session::ConnectionMonitor;
 use crate::znode::commit_marker::CommitMarkers;
-use crate::znode::{MAX_DATA_BYTES, check_limit, child_path, create_missing, is_unreadable};
+use crate::znode::{
+    MAX_BATCH_NODES, MAX_DATA_BYTES, check_limit, child_path, create_missing, is_unreadable,
+    read_named,
+};
 
 /// The estimated size that each item adds to a multi request, excluding the item's data and path.
 const OP_OVERHEAD_BYTES: usize = 100;
@@ -379,24 +382,27 @@ impl ItemStore {
         {
             return Err(error);
         }
-        for key in listing.keys {
-            let read = self.client.get_data(self.item_path(&key)).send().await;
-            let node = match read {
-                Ok(node) => node,
-                Err(error) if error.is_no_node() || is_unreadable(&error) => continue,
-                Err(error) => return Err(self.request_error(error)),
-            };
-            // Copy the data so that it does not keep the receive buffer alive.
-            let data = Bytes::copy_from_slice(&node.data);
-            // Skip invalid items. A consumer will move them to the dead-letter path.
-            let Ok(Envelope { items, .. }) = self.decode(data) else {
-                continue;
-            };
-            for data in items.into_iter().take(count - peeked.len()) {
-                peeked.push(QueuedItem::new(self.kind, key.clone(), data));
-            }
-            if peeked.len() == count {
-                break;
+        let is_skipped = |error: &zk_client::Error| error.is_no_node() || is_unreadable(error);
+        let mut keys = listing.keys.into_iter().peekable();
+        while peeked.len() < count && keys.peek().is_some() {
+            let batch_len = MAX_BATCH_NODES.min(count - peeked.len());
+            let batch: Vec<_> = keys.by_ref().take(batch_len).collect();
+            let names: Vec<_> = batch.iter().map(|key| key.name.to_string()).collect();
+            let nodes = read_named(&self.client, self.path(), names, is_skipped).await;
+            let nodes = nodes.map_err(|error| self.request_error(error))?;
+            for key in batch {
+                let Some(node) = nodes.get(&*key.name) else {
+                    continue;
+                };
+                // Copy the data so that it does not keep the receive buffer alive.
+                let data = Bytes::copy_from_slice(&node.data);
+                // Skip invalid items. A consumer will move them to the dead-letter path.
+                let Ok(Envelope { items, .. }) = self.decode(data) else {
+                    continue;
+                };
+                for data in items.into_iter().take(count - peeked.len()) {
+                    peeked.push(QueuedItem::new(self.kind, key.clone(), data));
+                }
             }
         }
         Ok(peeked)

@@ -9,3 +9,4 @@ mod simulated_close;
 mod simulated_cost;
 mod simulated_delivery;
 mod simulated_load;
+mod simulated_scaling;
