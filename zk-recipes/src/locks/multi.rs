@@ -2,10 +2,12 @@
 //!
 //! The member locks are acquired one at a time. The multi-lock creates no additional nodes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use tokio::time::Instant;
 use zk_client::__private::BoxFuture;
 use zk_proto::ZPath;
@@ -316,38 +318,18 @@ impl InterProcessMultiLock {
                 }
             }
             loop {
-                // The guard of the members so far, and their indexes in ascending order.
-                let mut held: Option<Guard> = None;
-                let mut indexes = Vec::new();
-                for &index in &*self.order {
-                    let acquire = self.members[index].acquire(remaining());
-                    let next = match &held {
-                        None => acquire.await,
-                        Some(held) => tokio::select! {
-                            biased;
-                            _ = held.lost() => break,
-                            next = acquire => next,
-                        },
-                    };
-                    let position = indexes.partition_point(|earlier| *earlier < index);
-                    indexes.insert(position, index);
-                    held = Some(match (held, next) {
-                        (None, Ok(next)) => next,
-                        (Some(held), Ok(next)) => {
-                            let (before, after) = held.shares().split_at(position);
-                            Guard::from_shares(&paths, [before, next.shares(), after].concat())
-                        }
-                        (Some(held), Err(error)) if error.is_timed_out() => {
-                            release_partial(held).await?;
-                            return Err(error);
-                        }
-                        (_, Err(error)) => return Err(error),
-                    });
+                // The guards so far, by the index of their member.
+                let mut held = BTreeMap::new();
+                match self.acquire_members(&mut held, remaining).await {
+                    Err(error) if error.is_timed_out() && !held.is_empty() => {
+                        release_partial(merge(&paths, held)).await?;
+                        return Err(error);
+                    }
+                    acquired => acquired?,
                 }
-                let held = held.expect("a multi-lock has at least one member");
                 let mut is_lost = false;
-                for (index, share) in indexes.into_iter().zip(held.shares()) {
-                    if let LockState::Lost(loss) = share.hold().watcher().state() {
+                for (&index, guard) in &held {
+                    if let LockState::Lost(loss) = guard.state() {
                         if self.members[index].queue().fail_on_session_loss {
                             return Err(Error::lost(paths, loss));
                         }
@@ -355,9 +337,36 @@ impl InterProcessMultiLock {
                     }
                 }
                 if !is_lost {
-                    return Ok(held);
+                    return Ok(merge(&paths, held));
                 }
             }
         })
     }
+
+    /// Adds each member's guard to `held`. Stops early if one of them is lost.
+    async fn acquire_members(
+        &self,
+        held: &mut BTreeMap<usize, Guard>,
+        mode: impl Fn() -> WaitMode,
+    ) -> Result<(), Error> {
+        // This polls only the guards that have changed, so a member's cost does not grow with the
+        // number of members before it.
+        let mut losses = FuturesUnordered::new();
+        for &index in &*self.order {
+            let guard = tokio::select! {
+                biased;
+                Some(_) = losses.next() => break,
+                guard = self.members[index].acquire(mode()) => guard?,
+            };
+            held.insert(index, guard.clone());
+            losses.push(async move { guard.lost().await });
+        }
+        Ok(())
+    }
+}
+
+/// Returns one guard for all of `held`, which must not be empty.
+fn merge(paths: &str, held: BTreeMap<usize, Guard>) -> Guard {
+    let shares = held.into_values().flat_map(|guard| guard.shares().to_vec());
+    Guard::from_shares(paths, shares.collect())
 }
