@@ -1,5 +1,7 @@
 //! Waiting in memory for a [`LocalTurn`], so that the wait ends as it would on the server.
 
+use std::sync::Arc;
+
 use crate::contender::wait_queue::WaitQueue;
 use crate::guard::local_turn::{LocalQueue, LocalTurn};
 use crate::session::{AttemptError, ConnectionMonitor, WaitTimeout};
@@ -7,13 +9,15 @@ use crate::session::{AttemptError, ConnectionMonitor, WaitTimeout};
 impl WaitQueue {
     /// Waits until the caller may create a node. Returns `None` if `give_up` completes first.
     ///
-    /// `give_up` is polled only if the caller has to wait.
+    /// `give_up` is polled only if the caller has to wait. It starts the timer of `timeout`, which
+    /// will also end the wait on the server.
     ///
     /// # Cancellation
     ///
     /// Cancel safe if `give_up` is.
     pub(crate) async fn wait_local_turn<E: From<AttemptError>>(
         &self,
+        timeout: &WaitTimeout,
         give_up: impl Future<Output = Result<(), E>>,
     ) -> Result<Option<LocalTurn>, E> {
         let local = LocalQueue::of(&self.client, self.path(), self.rules.marker());
@@ -23,7 +27,7 @@ impl WaitQueue {
         let wait = async {
             let mut turn = tokio::select! {
                 biased;
-                turn = local.enter_alone() => turn,
+                turn = enter_in_time(&local, timeout) => turn,
                 gave_up = give_up => return gave_up.map(|()| None),
             };
             // The last task may have left its node to the background worker.
@@ -63,4 +67,17 @@ impl WaitQueue {
         connection.wait_final().await;
         AttemptError::Closed
     }
+}
+
+/// Waits for a turn. Under overload, a task whose time is nearly up goes to the back once.
+///
+/// The first task in memory is then always about to time out. It would leave the server's queue
+/// before it reached the front, and so would those of other clients, so no one would get the lock.
+async fn enter_in_time(local: &Arc<LocalQueue>, timeout: &WaitTimeout) -> LocalTurn {
+    let turn = local.enter_alone().await;
+    if !(local.has_wasted_turn() && timeout.is_nearly_expired()) {
+        return turn;
+    }
+    drop(turn);
+    local.enter_alone().await
 }

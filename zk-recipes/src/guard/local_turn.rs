@@ -10,6 +10,7 @@
 //! A queue exists only while a task has a turn or waits for one.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -42,6 +43,7 @@ pub(crate) struct LocalQueue {
     id: Arc<QueueId>,
     /// The semaphore is fair, so no task gets a permit while an earlier one waits for all of them.
     turns: Arc<Semaphore>,
+    has_wasted_turn: AtomicBool,
 }
 
 impl LocalQueue {
@@ -59,6 +61,7 @@ impl LocalQueue {
                 queues: Arc::clone(&queues),
                 id,
                 turns: Arc::new(Semaphore::new(MAX_NODES as usize)),
+                has_wasted_turn: AtomicBool::new(false),
             });
             *entry = Arc::downgrade(&queue);
             queue
@@ -71,7 +74,8 @@ impl LocalQueue {
         let permits = Arc::clone(&self.turns).try_acquire_many_owned(needed);
         Some(LocalTurn {
             permits: permits.ok()?,
-            _queue: Arc::clone(self),
+            queue: Arc::clone(self),
+            has_waited: false,
         })
     }
 
@@ -80,14 +84,20 @@ impl LocalQueue {
     /// # Cancellation
     ///
     /// Cancel safe. The task loses its place.
-    pub(crate) async fn enter_alone(self: Arc<Self>) -> LocalTurn {
+    pub(crate) async fn enter_alone(self: &Arc<Self>) -> LocalTurn {
         let permits = Arc::clone(&self.turns).acquire_many_owned(MAX_NODES);
         // An exhausted cooperative budget must not make a free lock look taken.
         let permits = coop::unconstrained(permits).await;
         LocalTurn {
             permits: permits.expect("the semaphore is never closed"),
-            _queue: self,
+            queue: Arc::clone(self),
+            has_waited: true,
         }
+    }
+
+    /// Returns whether a task has waited for its turn, only to time out on the server.
+    pub(crate) fn has_wasted_turn(&self) -> bool {
+        self.has_wasted_turn.load(Ordering::Relaxed)
     }
 }
 
@@ -108,13 +118,21 @@ impl Drop for LocalQueue {
 #[derive(Debug)]
 pub(crate) struct LocalTurn {
     permits: OwnedSemaphorePermit,
-    _queue: Arc<LocalQueue>,
+    queue: Arc<LocalQueue>,
+    has_waited: bool,
 }
 
 impl LocalTurn {
     /// Keeps only one turn, so that new tasks queue on the server again once none waits in memory.
     pub(crate) fn admit_others(&mut self) {
         drop(self.permits.split(self.permits.num_permits() - 1));
+    }
+
+    /// Ends the turn of a task that has timed out on the server.
+    pub(crate) fn time_out(self) {
+        if self.has_waited {
+            self.queue.has_wasted_turn.store(true, Ordering::Relaxed);
+        }
     }
 }
 

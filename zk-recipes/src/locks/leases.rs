@@ -301,13 +301,14 @@ impl Semaphore {
             Ok::<_, AcquireError>(())
         };
         loop {
-            let Some(turn) = self.locks.wait_local_turn(give_up()).await? else {
+            let Some(turn) = self.locks.wait_local_turn(grace, give_up()).await? else {
                 return Ok(None);
             };
             let mut lock = Contender::enqueue(&self.locks).await?;
             let is_locked = self.wait_for_mutex(&mut lock, requested, timeout, grace);
             if !is_locked.await? {
                 lock.leave().await?;
+                turn.time_out();
                 return Ok(None);
             }
             let usage = lock.lease_nodes().zip(self.count.fixed());

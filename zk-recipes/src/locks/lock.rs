@@ -191,12 +191,13 @@ impl QueueLock {
                 return Box::pin(join_queue()).await;
             }
             let timed_out = self.queue.wait_timed_out(timeout);
-            let Some(turn) = self.queue.wait_local_turn(timed_out).await? else {
+            let Some(turn) = self.queue.wait_local_turn(timeout, timed_out).await? else {
                 return Ok(None);
             };
             let hold = Box::pin(join_queue()).await?;
-            if let Some(hold) = &hold {
-                hold.keep_until_ended(turn);
+            match &hold {
+                Some(hold) => hold.keep_until_ended(turn),
+                None => turn.time_out(),
             }
             Ok(hold)
         });
