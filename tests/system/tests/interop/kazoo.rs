@@ -8,6 +8,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use testkit::options::Options;
 use testkit::proxy::{Direction, Proxy};
 use testkit::python;
@@ -137,6 +138,54 @@ for _ in range(2):
     }
     reader.resume().await;
     reader.wait_exit().await;
+}
+
+/// Each holder appends to a node without a version check, so an overlap loses an update.
+#[tokio::test]
+#[ignore = "needs kazoo"]
+async fn kazoo_locks_and_mutexes_that_time_out_share_one_queue() {
+    const SCRIPT: &str = "from kazoo.exceptions import LockTimeout
+lock = zk.Lock('/lock'); print('ready'); input()
+for round in range(30):
+    try: lock.acquire(timeout=0.002 if round % 3 == 0 else None)
+    except LockTimeout: lock.acquire()
+    zk.sync('/count'); zk.set('/count', zk.get('/count')[0] + b'k'); lock.release()";
+    const PER_LIBRARY: usize = 4;
+    const ROUNDS: usize = 30;
+    let target = TestServer::real(Options::default()).await;
+    let observer = connect(target.addr(), LONG_SESSION).await;
+    observer.create("/lock", "").await.unwrap();
+    observer.create("/count", "").await.unwrap();
+    let mut scripts = Vec::new();
+    for _ in 0..PER_LIBRARY {
+        let mut script = Script::start(&target, SCRIPT);
+        script.expect_line("ready").await;
+        scripts.push(script);
+    }
+    let theirs = scripts.into_iter().map(async |mut script| {
+        script.resume().await;
+        script.wait_exit().await;
+    });
+    let ours = (0..PER_LIBRARY).map(async |_| {
+        let client = connect(target.addr(), LONG_SESSION).await;
+        let mutex = InterProcessMutex::builder(&client, "/lock").lock_name("__lock__");
+        let mutex = mutex.build().unwrap();
+        for round in 0..ROUNDS {
+            let timeout = Duration::from_millis(if round % 3 == 0 { 2 } else { 60_000 });
+            let guard = match mutex.acquire_timeout(timeout).await {
+                Err(error) if error.is_timed_out() => with_timeout(mutex.acquire()).await,
+                acquired => acquired,
+            };
+            let count = client.get_data("/count").await.unwrap().data;
+            let count = [&count[..], b"r"].concat();
+            client.set_data("/count", count).await.unwrap();
+            guard.unwrap().release().await.unwrap();
+        }
+    });
+    tokio::join!(join_all(theirs), join_all(ours));
+    observer.sync("/count").await.unwrap();
+    let count = observer.get_data("/count").await.unwrap().data;
+    assert_eq!(count.len(), 2 * PER_LIBRARY * ROUNDS);
 }
 
 /// By default, kazoo's `Lock` and our mutex name their nodes differently, so neither would wait for

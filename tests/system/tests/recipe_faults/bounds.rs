@@ -213,9 +213,10 @@ async fn full_session_refuses_locks_without_stalling_and_still_requeues_items() 
     let proxy = TestServer::simulated(TICK).proxy();
     let client = ok(proxy.builder(LONG_SESSION).max_ephemeral_bytes(0).connect()).await;
     proxy.latency(Duration::from_millis(15));
-    let mutex = InterProcessMutex::new(&client, "/lock").unwrap();
+    let locks = KeyedMutex::new(&client, "/locks").unwrap();
+    let acquire = async |key: usize| locks.key(key.to_string()).unwrap().acquire().await;
     let start = tokio::time::Instant::now();
-    for result in join_all((0..BURST).map(|_| mutex.acquire())).await {
+    for result in join_all((0..BURST).map(acquire)).await {
         assert_message(&result.unwrap_err(), "too many ephemeral nodes");
     }
     assert!(start.elapsed() < Duration::from_secs(1));

@@ -196,7 +196,7 @@ async fn mutex_has_linear_cost() {
         hold(mutex.acquire_timeout(LONG_WAIT).await?).await
     });
     for cost in costs.await {
-        cost.assert_at_most(6);
+        cost.assert_at_most(7);
     }
 }
 

@@ -212,21 +212,20 @@ async fn next_waiter_acquires_lock_without_listing_children_again() {
     let middle = spawn_queued(&mutex).await;
     let waiter = spawn_acquire(&fixture.mutex(&client));
     let requests = |op| proxy.request_count(op);
-    let wait_reads = async |reads| {
-        let is_watching = async || requests(OpCode::GET_DATA) == reads;
-        wait_for("the waiter watches its predecessor", is_watching).await;
-        // Once the sync returns, the read has completed and the predecessor can be deleted.
-        client.sync(&fixture.path).await.unwrap();
-    };
-    wait_reads(2).await;
+    let is_watching = async || requests(OpCode::GET_DATA) == 3;
+    wait_for("the waiter watches all three nodes", is_watching).await;
+    // Once the sync returns, the reads have completed and the predecessor can be deleted.
+    client.sync(&fixture.path).await.unwrap();
     let lists = requests(OpCode::GET_CHILDREN2);
     middle.abort();
-    wait_reads(3).await;
-    assert_eq!(requests(OpCode::GET_CHILDREN2), lists + 1);
+    let has_listed = async || requests(OpCode::GET_CHILDREN2) == lists + 1;
+    wait_for("the waiter lists the queue", has_listed).await;
+    client.sync(&fixture.path).await.unwrap();
     assert!(!waiter.is_finished(), "two holders at once");
     guard.release().await.unwrap();
     release_when_granted(waiter).await;
     assert_eq!(requests(OpCode::GET_CHILDREN2), lists + 1);
+    assert_eq!(requests(OpCode::GET_DATA), 3, "no node is read twice");
     fixture.wait_clean(&other).await;
 }
 

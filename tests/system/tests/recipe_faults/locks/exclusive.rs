@@ -15,7 +15,8 @@ use tests::recipe_fixture::{LONG_SESSION, SHORT_SESSION, wait_state};
 use tests::recipe_support::locks::{
     Exclusion, count_op, join_contenders, release_or_drop, release_when_granted, setup_for,
 };
-use tests::recipe_support::{assert_kind, fails, ok, start_outage, wait_for, wait_watches};
+use tests::recipe_support::{assert_kind, fails, ok, start_outage, wait_for};
+use tests::server::Connect as _;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -54,7 +55,7 @@ shared_tests! {
             holder_and_waiters_fail_when_their_client_is_closed
             curator_206_lock_is_lost_if_partition_outlasts_session_timeout
             fs_k3_partitioned_holder_stops_work_before_next_holder_starts
-            fs_r7_each_release_wakes_one_of_200_waiters
+            fs_r7_each_release_wakes_few_of_200_waiters
         ]
         new_multi_thread [
             random_schedules_preserve_mutual_exclusion
@@ -344,19 +345,21 @@ async fn waiter_keeps_position_across_reconnects(kind: LockKind) {
 
 /// A semaphore is not exclusive, but it must avoid the herd effect too.
 #[tokio::test]
-async fn fs_r7_semaphore_release_wakes_one_of_200_waiters() {
-    fs_r7_each_release_wakes_one_of_200_waiters(LockKind::Semaphore).await;
+async fn fs_r7_semaphore_release_wakes_few_of_200_waiters() {
+    fs_r7_each_release_wakes_few_of_200_waiters(LockKind::Semaphore).await;
 }
 
 /// Checks that releasing the lock does not wake all waiters at once (the herd effect, fs R7).
-async fn fs_r7_each_release_wakes_one_of_200_waiters(kind: LockKind) {
+async fn fs_r7_each_release_wakes_few_of_200_waiters(kind: LockKind) {
     for use_timeout in [false, true] {
-        one_release_wakes_one(kind, use_timeout).await;
+        one_release_wakes_few(kind, use_timeout).await;
     }
 }
 
-async fn one_release_wakes_one(kind: LockKind, use_timeout: bool) {
+async fn one_release_wakes_few(kind: LockKind, use_timeout: bool) {
     const WAITERS: usize = 200;
+    // Each client queues up to 16 tasks on the server.
+    const CLIENTS: usize = WAITERS.div_ceil(16);
     let (fixture, observer) = setup_for(kind, "herd").await;
     let recipe = kind.on(&observer, &fixture.path);
     // Take every lease, since a semaphore has more than one.
@@ -365,10 +368,14 @@ async fn one_release_wakes_one(kind: LockKind, use_timeout: bool) {
         held.push_back(guard);
     }
     let (waiter_client, proxy) = fixture.proxied(LONG_SESSION).await;
+    let mut clients = vec![waiter_client.clone()];
+    for _ in 1..CLIENTS {
+        clients.push(proxy.client(LONG_SESSION).await);
+    }
     let (granted, mut grants) = mpsc::unbounded_channel();
     let mut waiting = JoinSet::new();
-    for _ in 0..WAITERS {
-        let (recipe, granted) = (kind.on(&waiter_client, &fixture.path), granted.clone());
+    for client in clients.iter().cycle().take(WAITERS) {
+        let (recipe, granted) = (kind.on(client, &fixture.path), granted.clone());
         waiting.spawn(async move {
             let guard = if use_timeout {
                 let guard = recipe.acquire_timeout(LONG_SESSION * 10).await;
@@ -388,7 +395,9 @@ async fn one_release_wakes_one(kind: LockKind, use_timeout: bool) {
     };
     // Once the request count is stable, every waiter has set its watch.
     wait_stable("requests", async || {
-        waiter_client.sync(&fixture.path).await.unwrap();
+        for client in &clients {
+            client.sync(&fixture.path).await.unwrap();
+        }
         requests()
     })
     .await;
@@ -405,10 +414,8 @@ async fn one_release_wakes_one(kind: LockKind, use_timeout: bool) {
     };
     let [reads, lists, deletes, exists] = counts();
     if is_mutex {
-        // Each waiter watches its own node and its predecessor's. The waiters share one session, so
-        // they add only one server-side watch per node.
-        assert_eq!(reads, WAITERS * 2);
-        wait_watches(&fixture, WAITERS + 2).await;
+        // Each waiter watches its own node, and one or two nodes ahead.
+        assert!((WAITERS * 2..=WAITERS * 3).contains(&reads), "{reads}");
     }
     for _ in 0..if is_mutex { WAITERS } else { 10 } {
         let (before, token) = (requests(), held.back().unwrap().fencing_token());
