@@ -1,9 +1,10 @@
-// Apache Curator versions of the workloads in `recipes.rs`, `elections.rs`, `queues.rs` and
-// `caches.rs`. Each contender has a dedicated session and thread.
+// Apache Curator versions of the workloads in `recipes.rs`, `overload.rs`, `elections.rs`,
+// `queues.rs` and `caches.rs`. Each contender has a dedicated session and thread.
 //
 // Reads one command per line from stdin, and prints one line of JSON when the run completes:
 //
 //   <host:port> <path> mutex <contenders> <warm ms> <measured ms>
+//   <host:port> <path> overload:<calls per second> <contenders> <warm ms> <measured ms>
 //   <host:port> <path> semaphore:<leases> <contenders> <warm ms> <measured ms>
 //   <host:port> <path> latch <contenders> <warm ms> <measured ms>
 //   <host:port> <path> latch:dies <contenders> <warm ms> <measured ms>
@@ -18,6 +19,8 @@ import java.io.BufferedReader;
 import java.io.DataInputStream;
 import java.io.IOException;
 import java.io.InputStreamReader;
+import java.io.OutputStream;
+import java.io.PrintStream;
 import java.lang.management.ManagementFactory;
 import java.net.Socket;
 import java.net.SocketException;
@@ -30,7 +33,10 @@ import java.util.Arrays;
 import java.util.List;
 import java.util.Locale;
 import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.ExecutorService;
+import java.util.concurrent.Executors;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.locks.LockSupport;
 import org.apache.curator.framework.CuratorFramework;
 import org.apache.curator.framework.CuratorFrameworkFactory;
 import org.apache.curator.framework.recipes.cache.CuratorCache;
@@ -52,6 +58,7 @@ public final class CuratorLoad {
     private static final int CONNECTION_TIMEOUT_MS = 15_000;
     /** How long a leader keeps leadership after all other participants have queued. */
     private static final int TERM_MS = 20;
+    private static final int OVERLOAD_TIMEOUT_MS = 1_000;
 
     /** Acquires a lock or lease and returns the action that releases it. */
     private interface Recipe {
@@ -118,6 +125,43 @@ public final class CuratorLoad {
 
     private boolean isFinished() {
         return System.nanoTime() - until >= 0;
+    }
+
+    /** Starts a timed call on a thread of its own at every interval, until the run ends. */
+    private void overload(CuratorFramework client, String path, long intervalNanos) {
+        InterProcessMutex mutex = new InterProcessMutex(client, path);
+        ExecutorService calls = Executors.newCachedThreadPool();
+        for (long next = System.nanoTime(); !isFinished(); next += intervalNanos) {
+            LockSupport.parkNanos(next - System.nanoTime());
+            calls.execute(() -> call(mutex));
+        }
+        // Ending the session is much faster than letting thousands of calls leave the queue.
+        calls.shutdownNow();
+        client.close();
+        try {
+            if (!calls.awaitTermination(2, TimeUnit.MINUTES)) {
+                throw new IllegalStateException("calls still running after 2 minutes");
+            }
+        } catch (InterruptedException | IllegalStateException e) {
+            e.printStackTrace();
+            System.exit(1);
+        }
+    }
+
+    private void call(InterProcessMutex mutex) {
+        try {
+            if (mutex.acquire(OVERLOAD_TIMEOUT_MS, TimeUnit.MILLISECONDS)) {
+                granted(System.nanoTime());
+                releasing();
+                mutex.release();
+            }
+        } catch (Exception e) {
+            // The calls that remain at the end are interrupted.
+            if (!isFinished()) {
+                e.printStackTrace();
+                System.exit(1);
+            }
+        }
     }
 
     private void elect(CuratorFramework client, String server, String path, int participants, boolean dies) {
@@ -414,6 +458,10 @@ public final class CuratorLoad {
             if (elects) {
                 boolean dies = fields[2].equals("latch:dies");
                 contender = new Thread(() -> load.elect(client, fields[0], fields[1], clients.size(), dies));
+            } else if (fields[2].startsWith("overload:")) {
+                int rate = Integer.parseInt(fields[2].substring("overload:".length()));
+                long intervalNanos = TimeUnit.SECONDS.toNanos(clients.size()) / rate;
+                contender = new Thread(() -> load.overload(client, fields[1], intervalNanos));
             } else {
                 Recipe recipe = recipe(client, fields[1], leases);
                 contender = new Thread(() -> load.contend(recipe));
@@ -434,15 +482,18 @@ public final class CuratorLoad {
     }
 
     public static void main(String[] args) throws Exception {
+        // Curator logs an error for each call that the end of an overload interrupts.
+        PrintStream results = System.out;
+        System.setOut(new PrintStream(OutputStream.nullOutputStream()));
         BufferedReader commands = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
         for (String line = commands.readLine(); line != null; line = commands.readLine()) {
             String[] fields = line.split(" ");
             if (fields[2].equals("cache")) {
-                System.out.println(runCache(fields));
+                results.println(runCache(fields));
                 continue;
             }
             boolean isQueue = fields[2].startsWith("put:") || fields[2].startsWith("take");
-            System.out.println(isQueue ? runQueue(fields) : run(fields));
+            results.println(isQueue ? runQueue(fields) : run(fields));
         }
     }
 }

@@ -158,6 +158,7 @@ fn recipes_command_prints_one_result_per_input_line() {
         for (load, has_handoff) in [
             ("/locks/a mutex 3 20 1000", true),
             ("/locks/b semaphore:2 3 20 1000", false),
+            ("/locks/c overload:200 2 20 1000", true),
             ("/leaders/a latch 3 20 1000", true),
             ("/leaders/b latch:dies 3 20 1000", true),
             ("/jobs/a put:50 2 0 0", false),

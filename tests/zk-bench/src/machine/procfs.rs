@@ -1,6 +1,7 @@
-//! Reads CPU time, resident memory and system load from the Linux `/proc` file system.
+//! Reads CPU time, resident memory, system load and the hardware from Linux's `/proc` and `/sys`.
 
 use std::fs;
+use std::path::Path;
 use std::time::Duration;
 
 use crate::error::{BenchError, BenchResult, Context};
@@ -86,11 +87,47 @@ pub(crate) fn busy_share(duration: Duration) -> BenchResult<f64> {
     Ok(1.0 - (idle - idle_before) / (total - total_before))
 }
 
-/// Returns the CPU count and kernel release, for report headers.
+/// Returns the CPUs and the kernel release, for report headers.
 pub(crate) fn machine() -> String {
     let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let cpus = std::thread::available_parallelism().map_or(0, usize::from);
-    format!("{cpus} CPUs, Linux {}", kernel.trim())
+    let info = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let mut fields = info.lines().filter_map(|line| line.split_once(':'));
+    let model = fields.find(|(key, _)| key.trim() == "model name");
+    let model = model.map_or("unknown", |(_, model)| model.trim());
+    format!("{cpus} CPUs ({model}), Linux {}", kernel.trim())
+}
+
+/// Returns the file system of `dir`, and the model or else the driver of its disk.
+pub(crate) fn disk(dir: &Path) -> BenchResult<String> {
+    let path = "/proc/self/mountinfo";
+    let mounts = fs::read_to_string(path).with_context(|| format!("read {path}"))?;
+    let dir = fs::canonicalize(dir).with_context(|| format!("resolve {}", dir.display()))?;
+    let (device, file_system) = find_mount(&mounts, &dir)
+        .ok_or_else(|| BenchError::Setup(format!("{path} has no mount of {}", dir.display())))?;
+    // A partition has no `device`, but its parent does.
+    let disks = ["device", "../device"].map(|disk| format!("/sys/dev/block/{device}/{disk}"));
+    let name = disks.iter().find_map(|disk| {
+        let model = fs::read_to_string(format!("{disk}/model")).ok();
+        model.or_else(|| {
+            let driver = fs::read_link(format!("{disk}/driver")).ok()?;
+            Some(driver.file_name()?.to_str()?.to_owned())
+        })
+    });
+    let name = name.as_deref().map_or("an unknown disk", str::trim);
+    Ok(format!("{file_system} on {name}"))
+}
+
+/// Returns the device number and the file system type of the innermost mount that contains `dir`.
+fn find_mount<'a>(mountinfo: &'a str, dir: &Path) -> Option<(&'a str, &'a str)> {
+    let mounts = mountinfo.lines().filter_map(|line| {
+        let (mount, source) = line.split_once(" - ")?;
+        let fields: Vec<_> = mount.split(' ').collect();
+        Some((*fields.get(4)?, *fields.get(2)?, source.split(' ').next()?))
+    });
+    let mounts = mounts.filter(|(mount_point, ..)| dir.starts_with(mount_point));
+    let (_, device, file_system) = mounts.max_by_key(|(mount_point, ..)| mount_point.len())?;
+    Some((device, file_system))
 }
 
 #[cfg(test)]
@@ -101,6 +138,15 @@ mod tests {
     fn cpu_time_is_parsed_when_command_name_has_spaces_and_parens() {
         let stat = "7 (a) b) S 1 2 3 4 5 6 7 8 9 10 150 50 0 0";
         assert_eq!(parse_cpu_time(stat), Some(Duration::from_secs(2)));
+    }
+
+    #[test]
+    fn directory_belongs_to_its_innermost_mount() {
+        let mounts = "3 1 259:1 / /data rw shared:1 - xfs /dev/nvme0n1p1 rw\n\
+                      1 0 254:0 / / rw - ext4 /dev/sda rw";
+        let find = |dir| find_mount(mounts, Path::new(dir));
+        assert_eq!(find("/data/zk"), Some(("259:1", "xfs")));
+        assert_eq!(find("/database"), Some(("254:0", "ext4")));
     }
 
     #[test]

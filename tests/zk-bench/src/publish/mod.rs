@@ -112,6 +112,7 @@ pub(crate) fn run(harness: &Harness, docs: &Path, resume: bool) -> BenchResult<(
     harness.programs.require(&harness.kinds)?;
     let setup = json!({
         "machine": procfs::machine(),
+        "disk": procfs::disk(&harness.dir)?,
         "version": env!("CARGO_PKG_VERSION"),
         "server": harness.programs.name(ServerKind::Apache)?,
         "library": harness.programs.curator_name()?,

@@ -82,8 +82,10 @@ const SECTIONS: [Section; 7] = [
 
 /// The label, suite, case and metric of each row in the README.
 #[rustfmt::skip]
-const HEADLINES: [[&str; 4]; 6] = [
-    ["Mutex, 8 contenders", "recipes", "mutex, 8 contenders", "grants/s"],
+const HEADLINES: [[&str; 4]; 8] = [
+    ["Mutex, 8 contenders, loopback", "recipes", "mutex, 8 contenders", "grants/s"],
+    ["Mutex, 8 contenders, 2 ms RTT", "recipes", "mutex, 8 contenders, 2 ms RTT", "grants/s"],
+    ["Mutex, overloaded, 2 ms RTT", "recipes", "overload, 1 session, 2 ms RTT", "grants/s"],
     ["Queue, 1 producer", "recipes", "put, 1 producer", "items/s"],
     ["Queue, 1 at-least-once consumer", "recipes", "take 500 items, 1 consumer", "items/s"],
     ["Standalone, 256 writes in flight", "standalone", "set-4x64, fsync on", "ops/s"],
@@ -107,7 +109,7 @@ fn render(docs: &Path) -> BenchResult<Vec<(&'static str, String)>> {
         "Bars show medians and whiskers the range. Each group has its own scale, which starts at zero.".to_owned(),
         format!("Version {}; {}; {date}", field("version")?, field("machine")?),
     ];
-    let keys = ["version", "server", "library", "machine", "rounds"];
+    let keys = ["version", "server", "library", "machine", "disk", "rounds"];
     let mut setup = Table::new(&keys);
     let cells = keys.into_iter().map(|key| field(key).map(str::to_owned));
     setup.add_row(cells.collect::<BenchResult<_>>()?);

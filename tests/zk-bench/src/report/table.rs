@@ -103,7 +103,7 @@ pub(crate) fn spread(spread: Option<Spread>) -> String {
 
 /// Formats `ours / theirs`. Returns a dash if either is missing.
 pub(crate) fn ratio(ours: Option<f64>, theirs: Option<f64>) -> String {
-    let both = ours.zip(theirs);
+    let both = ours.zip(theirs.filter(|theirs| *theirs > 0.0));
     both.map_or_else(|| "-".to_owned(), |(ours, theirs)| number(ours / theirs))
 }
 

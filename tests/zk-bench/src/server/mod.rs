@@ -4,6 +4,7 @@
 //! TTL nodes enabled. A server is considered ready once a client can open a session and complete a
 //! read.
 
+pub(crate) mod latency;
 pub(crate) mod null;
 
 use std::fmt;

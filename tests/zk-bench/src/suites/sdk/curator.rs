@@ -12,64 +12,63 @@ use std::time::Duration;
 use serde_json::Value;
 use testkit::java;
 
+use self::Link::{Delayed, Loopback};
 use crate::error::{BenchError, BenchResult, Context};
 use crate::load::workload::Span;
 use crate::report::Figures;
-use crate::server::{Fsync, Programs, Server, ServerKind, current_exe};
+use crate::server::{Fsync, Programs, Server, ServerKind, current_exe, latency};
 use crate::suites::sdk::load::{Load, Recipe, StepDown};
 use crate::suites::{Harness, warm_up};
 
-/// A benchmark scenario: its label, the recipe to run and the number of contenders.
-pub(crate) type Scenario = (&'static str, Recipe, usize);
+/// What the relay adds to each round trip, which is typical between availability zones.
+const ROUND_TRIP: Duration = Duration::from_millis(2);
+/// The backlog of an overload builds up for three seconds, and the fourth is measured.
+const OVERLOAD_SPAN: Span = Span {
+    warm_up: Duration::from_secs(3),
+    measure: Duration::from_secs(1),
+};
+
+/// How the clients reach the server.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Link {
+    Loopback,
+    /// Through a relay that adds [`ROUND_TRIP`].
+    Delayed,
+}
+
+/// A benchmark scenario: its label, the recipe to run, the number of contenders and their link.
+pub(crate) type Scenario = (&'static str, Recipe, usize, Link);
 
 /// The scenarios that the `locks` subcommand runs.
+#[rustfmt::skip]
 pub(crate) const LOCKS: &[Scenario] = &[
-    ("mutex, uncontended", Recipe::Mutex, 1),
-    ("mutex, 8 contenders", Recipe::Mutex, 8),
-    ("mutex, 32 contenders", Recipe::Mutex, 32),
-    ("semaphore, 3 leases, 8 contenders", Recipe::Semaphore(3), 8),
+    ("mutex, uncontended", Recipe::Mutex, 1, Loopback),
+    ("mutex, 8 contenders", Recipe::Mutex, 8, Loopback),
+    ("mutex, 32 contenders", Recipe::Mutex, 32, Loopback),
+    ("semaphore, 3 leases, 8 contenders", Recipe::Semaphore(3), 8, Loopback),
+    ("mutex, 8 contenders, 2 ms RTT", Recipe::Mutex, 8, Delayed),
+    ("overload, 1 session, 2 ms RTT", Recipe::Overload(2000), 1, Delayed),
+    ("overload, 8 sessions, 2 ms RTT", Recipe::Overload(2000), 8, Delayed),
 ];
 
 /// The scenarios that the `leader` subcommand runs.
+#[rustfmt::skip]
 pub(crate) const ELECTIONS: &[Scenario] = &[
-    (
-        "leader closes, 2 latches",
-        Recipe::Latch(StepDown::CloseLatch),
-        2,
-    ),
-    (
-        "leader closes, 8 latches",
-        Recipe::Latch(StepDown::CloseLatch),
-        8,
-    ),
-    (
-        "leader dies, 2 latches",
-        Recipe::Latch(StepDown::KillSession),
-        2,
-    ),
-    (
-        "leader dies, 8 latches",
-        Recipe::Latch(StepDown::KillSession),
-        8,
-    ),
+    ("leader closes, 2 latches", Recipe::Latch(StepDown::CloseLatch), 2, Loopback),
+    ("leader closes, 8 latches", Recipe::Latch(StepDown::CloseLatch), 8, Loopback),
+    ("leader dies, 2 latches", Recipe::Latch(StepDown::KillSession), 2, Loopback),
+    ("leader dies, 8 latches", Recipe::Latch(StepDown::KillSession), 8, Loopback),
 ];
 
 /// The scenarios that the `queue` subcommand runs.
+#[rustfmt::skip]
 pub(crate) const QUEUES: &[Scenario] = &[
-    ("put, 1 producer", Recipe::Put(1000), 1),
-    ("put, 8 producers", Recipe::Put(250), 8),
-    ("take 500 items, 1 consumer", Recipe::Take(500), 1),
-    ("take 500 items, 8 consumers", Recipe::Take(500), 8),
-    (
-        "take 500 items pipelined, 1 consumer",
-        Recipe::TakePipelined(500),
-        1,
-    ),
-    (
-        "take 500 items pipelined, 8 consumers",
-        Recipe::TakePipelined(500),
-        8,
-    ),
+    ("put, 1 producer", Recipe::Put(1000), 1, Loopback),
+    ("put, 8 producers", Recipe::Put(250), 8, Loopback),
+    ("take 500 items, 1 consumer", Recipe::Take(500), 1, Loopback),
+    ("take 500 items, 8 consumers", Recipe::Take(500), 8, Loopback),
+    ("take 500 items pipelined, 1 consumer", Recipe::TakePipelined(500), 1, Loopback),
+    ("take 500 items pipelined, 8 consumers", Recipe::TakePipelined(500), 8, Loopback),
 ];
 
 /// Runs every scenario with both libraries on each server, in each fsync mode.
@@ -83,8 +82,12 @@ pub(crate) fn run(harness: &Harness, scenarios: &[Scenario], span: Span) -> Benc
     for &(kind, fsync) in &setups {
         let scratch = harness.scratch()?;
         let server = Server::start(kind, 1, &harness.programs, scratch.path(), fsync)?;
-        let load = |(_, recipe, contenders): Scenario, span| Load {
-            server: server.target().addr.to_string(),
+        let relay = latency::start_relay(server.target().addr, ROUND_TRIP)?;
+        let load = |(_, recipe, contenders, link): Scenario, span| Load {
+            server: match link {
+                Loopback => server.target().addr.to_string(),
+                Delayed => relay.to_string(),
+            },
             path: format!("/zk-bench-{:016x}", fastrand::u64(..)),
             recipe,
             contenders,
@@ -104,14 +107,20 @@ pub(crate) fn run(harness: &Harness, scenarios: &[Scenario], span: Span) -> Benc
         let [_, curator] = &mut clients;
         warm_client(
             curator,
-            ("mutex", Recipe::Mutex, 8),
+            ("mutex", Recipe::Mutex, 8, Loopback),
             2 * warm_up::JVM_MIN_DURATION,
         )?;
         for &scenario in scenarios {
             // Another scenario makes the JVMs recompile, so none runs between this and the rounds.
             let [ours, curator] = &mut clients;
-            warm_client(ours, scenario, Duration::ZERO)?;
-            warm_client(curator, scenario, warm_up::JVM_MIN_DURATION / 3)?;
+            // An overload runs the code of the mutex scenarios, and has no stable rate to wait for.
+            let span = if let Recipe::Overload(_) = scenario.1 {
+                OVERLOAD_SPAN
+            } else {
+                warm_client(ours, scenario, Duration::ZERO)?;
+                warm_client(curator, scenario, warm_up::JVM_MIN_DURATION / 3)?;
+                span
+            };
             let case = match setups.len() {
                 1 => scenario.0.to_owned(),
                 _ => format!("{}, {fsync}, {}", server.name, scenario.0),
@@ -145,6 +154,8 @@ fn add_result(figures: &mut Figures, case: &str, library: &str, recipe: Recipe, 
             ("handoff p99 µs", p99),
             cpu,
         ],
+        // There may be no grant to time or to divide by.
+        Recipe::Overload(_) => &[("grants/s", rate)],
         // A leader sleeps before it steps down, so an election has no meaningful rate or CPU time.
         Recipe::Latch(_) => &[("failover p50 µs", p50), ("failover p99 µs", p99)],
         _ => &[("items/s", rate), cpu],

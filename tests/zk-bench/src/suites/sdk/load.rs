@@ -23,6 +23,8 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) enum Recipe {
     /// `InterProcessMutex`.
     Mutex,
+    /// `InterProcessMutex`, with the given number of timed calls per second from all contenders.
+    Overload(u32),
     /// `InterProcessSemaphoreV2` with the given number of leases.
     Semaphore(u32),
     /// `LeaderLatch`. The field specifies how each leader steps down.
@@ -42,7 +44,7 @@ impl Recipe {
     /// Returns how many contenders may hold the lock, a lease or leadership at the same time.
     pub(super) fn max_holders(self) -> u32 {
         match self {
-            Self::Mutex | Self::Latch(_) => 1,
+            Self::Mutex | Self::Overload(_) | Self::Latch(_) => 1,
             Self::Semaphore(leases) => leases,
             Self::Put(_) | Self::Take(_) | Self::TakePipelined(_) | Self::Cache => u32::MAX,
         }
@@ -69,6 +71,7 @@ impl fmt::Display for Load {
         write!(f, "{} {} ", self.server, self.path)?;
         match self.recipe {
             Recipe::Mutex => f.write_str("mutex")?,
+            Recipe::Overload(rate) => write!(f, "overload:{rate}")?,
             Recipe::Semaphore(leases) => write!(f, "semaphore:{leases}")?,
             Recipe::Latch(StepDown::CloseLatch) => f.write_str("latch")?,
             Recipe::Latch(StepDown::KillSession) => f.write_str("latch:dies")?,
@@ -99,6 +102,7 @@ impl FromStr for Load {
                     let (recipe, number) = recipe.split_once(':')?;
                     let number = number.parse().ok()?;
                     match recipe {
+                        "overload" => Recipe::Overload(number),
                         "semaphore" => Recipe::Semaphore(number),
                         "put" => Recipe::Put(number),
                         "take" => Recipe::Take(number),
@@ -248,6 +252,7 @@ mod tests {
         let latches = [StepDown::CloseLatch, StepDown::KillSession].map(Recipe::Latch);
         for recipe in [
             Recipe::Mutex,
+            Recipe::Overload(2000),
             Recipe::Semaphore(3),
             Recipe::Put(9),
             Recipe::Take(7),

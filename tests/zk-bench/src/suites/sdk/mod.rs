@@ -1,8 +1,8 @@
 //! Benchmarks for client libraries and recipes.
 //!
 //! * [`client`]: client libraries, against the null server.
-//! * [`recipes`], [`elections`], [`queues`], [`caches`], [`curator`]: workloads for `zk-recipes`,
-//!   and the comparison with Apache Curator.
+//! * [`recipes`], [`overload`], [`elections`], [`queues`], [`caches`], [`curator`]: workloads for
+//!   `zk-recipes`, and the comparison with Apache Curator.
 //! * [`heartbeats`]: what idle lock holders cost the servers.
 
 pub(crate) mod caches;
@@ -11,5 +11,6 @@ pub(crate) mod curator;
 pub(crate) mod elections;
 pub(crate) mod heartbeats;
 mod load;
+mod overload;
 pub(crate) mod queues;
 pub(crate) mod recipes;

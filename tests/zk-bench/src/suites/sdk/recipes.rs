@@ -10,7 +10,7 @@
 use std::error::Error;
 use std::io::{BufRead as _, Write as _};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use testkit::sync::Mutex;
 use zk_client::Client;
@@ -25,7 +25,7 @@ use crate::suites::sdk::elections;
 use crate::suites::sdk::load::{
     GrantStats, GrantTracker, Load, LoadResult, Recipe, connect, runtime,
 };
-use crate::suites::sdk::queues;
+use crate::suites::sdk::{overload, queues};
 
 /// Reads one [`Load`] per line from stdin, runs it, and writes the result to stdout as a line of
 /// JSON.
@@ -86,6 +86,11 @@ async fn run_contenders(load: &Load) -> Result<LoadResult, Box<dyn Error + Send 
                 tokio::spawn(contend(client, tracker, async move || {
                     mutex.acquire().await
                 }))
+            }
+            Recipe::Overload(rate) => {
+                let mutex = InterProcessMutex::new(&client, load.path.as_str())?;
+                let interval = Duration::from_secs(u64::try_from(load.contenders)?) / rate;
+                tokio::spawn(overload::run_service(client, mutex, interval, tracker))
             }
             Recipe::Semaphore(leases) => {
                 let semaphore = InterProcessSemaphoreV2::new(&client, load.path.as_str(), leases)?;
