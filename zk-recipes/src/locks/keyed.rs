@@ -45,6 +45,7 @@ pub(crate) const MAX_KEY_BYTES: usize = 256;
 ///
 /// The tasks of one client wait for a key locally, in FIFO order, so the client has one node in the
 /// key's queue at a time. Each grant gets a new node, so other clients take turns with this one.
+/// See [Many waiters](InterProcessMutex#many-waiters) for the effects.
 ///
 /// # Idle keys
 ///

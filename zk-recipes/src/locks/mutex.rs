@@ -93,6 +93,9 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 /// take turns with this one, and [`participants`](Self::participants) omits the tasks in memory.
 /// The same applies to write locks, and to the waiters of a semaphore.
 ///
+/// Under overload, a task with less than a tenth of its timeout left lets later ones go first. Use
+/// [`acquire_timeout`](Self::acquire_timeout) rather than an outer timeout, which hides that.
+///
 /// # Other recipes on the same path
 ///
 /// A [`LeaderSelector`](crate::LeaderSelector), from either this crate or Curator, uses the same
