@@ -1,9 +1,7 @@
 //! Waiting in memory for a [`LocalTurn`], so that the wait ends as it would on the server.
 
-use std::sync::Arc;
-
 use crate::contender::wait_queue::WaitQueue;
-use crate::guard::local_turn::{LocalQueue, LocalTurn};
+use crate::guard::local_turn::LocalTurn;
 use crate::session::{AttemptError, ConnectionMonitor, WaitTimeout};
 
 impl WaitQueue {
@@ -20,16 +18,17 @@ impl WaitQueue {
         timeout: &WaitTimeout,
         give_up: impl Future<Output = Result<(), E>>,
     ) -> Result<Option<LocalTurn>, E> {
-        let local = LocalQueue::of(&self.client, self.path(), self.rules.marker());
-        if let Some(turn) = local.try_enter(self.is_keyed) {
+        let marker = self.rules.marker();
+        let mut turn = LocalTurn::new(&self.client, self.path(), marker, self.is_keyed);
+        if turn.try_enter() {
             return Ok(Some(turn));
         }
         let wait = async {
-            let mut turn = tokio::select! {
+            tokio::select! {
                 biased;
-                turn = enter_in_time(&local, timeout) => turn,
+                () = enter_in_time(&mut turn, timeout) => {}
                 gave_up = give_up => return gave_up.map(|()| None),
-            };
+            }
             // The last task may have left its node to the background worker.
             self.flush_deletes().await;
             turn.admit_others();
@@ -73,11 +72,9 @@ impl WaitQueue {
 ///
 /// The first task in memory is then always about to time out. It would leave the server's queue
 /// before it reached the front, and so would those of other clients, so no one would get the lock.
-async fn enter_in_time(local: &Arc<LocalQueue>, timeout: &WaitTimeout) -> LocalTurn {
-    let turn = local.enter_alone().await;
-    if !(local.has_wasted_turn() && timeout.is_nearly_expired()) {
-        return turn;
+async fn enter_in_time(turn: &mut LocalTurn, timeout: &WaitTimeout) {
+    turn.enter().await;
+    if turn.is_overloaded() && timeout.is_nearly_expired() {
+        turn.enter().await;
     }
-    drop(turn);
-    local.enter_alone().await
 }

@@ -3,9 +3,9 @@
 //! Every waiter on the server lists all the others, so a long queue there stops granting. A task
 //! therefore takes a [`LocalTurn`] before it creates a node, and keeps it as long as that node.
 //!
-//! Up to [`MAX_NODES`] tasks have a turn at once. Further ones wait in FIFO order, and each gets
-//! its turn only when no other task has one. A plain cap would not do: under overload, all the
-//! nodes would belong to tasks that are about to time out.
+//! Up to [`MAX_NODES`] tasks have a turn at once. A task that finds that many ahead of it waits in
+//! FIFO order, and gets its turn only when no other task has one. A plain cap would not do: under
+//! overload, all the nodes would belong to tasks that are about to time out.
 //!
 //! A queue exists only while a task has a turn or waits for one.
 
@@ -37,22 +37,21 @@ struct QueueId {
 struct LocalQueues(Mutex<BTreeMap<Arc<QueueId>, Weak<LocalQueue>>>);
 
 /// The tasks of one client that hold or wait for one lock. It removes itself from the map on drop.
+///
+/// Each task has one strong reference, in its [`LocalTurn`].
 #[derive(Debug)]
-pub(crate) struct LocalQueue {
+struct LocalQueue {
     queues: Arc<LocalQueues>,
     id: Arc<QueueId>,
     /// The semaphore is fair, so no task gets a permit while an earlier one waits for all of them.
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
+    /// Whether a task has waited for its turn, only to time out on the server.
     has_wasted_turn: AtomicBool,
 }
 
 impl LocalQueue {
-    /// Returns the queue of the contenders under `path` whose names end with `marker`.
-    pub(crate) fn of(client: &Client, path: ZPath<'_>, marker: &str) -> Arc<Self> {
-        let id = Arc::new(QueueId {
-            server_path: path.prepend_chroot(client.root().as_path()),
-            marker: marker.to_owned(),
-        });
+    fn get_or_create(client: &Client, id: QueueId) -> Arc<Self> {
+        let id = Arc::new(id);
         let queues = client.extension::<LocalQueues>();
         let mut by_id = queues.0.lock();
         let entry = by_id.entry(Arc::clone(&id)).or_default();
@@ -60,44 +59,12 @@ impl LocalQueue {
             let queue = Arc::new(Self {
                 queues: Arc::clone(&queues),
                 id,
-                turns: Arc::new(Semaphore::new(MAX_NODES as usize)),
+                permits: Arc::new(Semaphore::new(MAX_NODES as usize)),
                 has_wasted_turn: AtomicBool::new(false),
             });
             *entry = Arc::downgrade(&queue);
             queue
         })
-    }
-
-    /// Takes a turn if no task is waiting and one is free. A keyed lock needs all of them.
-    pub(crate) fn try_enter(self: &Arc<Self>, is_keyed: bool) -> Option<LocalTurn> {
-        let needed = if is_keyed { MAX_NODES } else { 1 };
-        let permits = Arc::clone(&self.turns).try_acquire_many_owned(needed);
-        Some(LocalTurn {
-            permits: permits.ok()?,
-            queue: Arc::clone(self),
-            has_waited: false,
-        })
-    }
-
-    /// Waits until the client's earlier holders and waiters are done, and takes all turns.
-    ///
-    /// # Cancellation
-    ///
-    /// Cancel safe. The task loses its place.
-    pub(crate) async fn enter_alone(self: &Arc<Self>) -> LocalTurn {
-        let permits = Arc::clone(&self.turns).acquire_many_owned(MAX_NODES);
-        // An exhausted cooperative budget must not make a free lock look taken.
-        let permits = coop::unconstrained(permits).await;
-        LocalTurn {
-            permits: permits.expect("the semaphore is never closed"),
-            queue: Arc::clone(self),
-            has_waited: true,
-        }
-    }
-
-    /// Returns whether a task has waited for its turn, only to time out on the server.
-    pub(crate) fn has_wasted_turn(&self) -> bool {
-        self.has_wasted_turn.load(Ordering::Relaxed)
     }
 }
 
@@ -114,18 +81,58 @@ impl Drop for LocalQueue {
     }
 }
 
-/// The right to have a node in a lock's queue on the server.
+/// A task's place in a local queue. Once the task has entered, it may have a node on the server.
 #[derive(Debug)]
 pub(crate) struct LocalTurn {
-    permits: OwnedSemaphorePermit,
-    queue: Arc<LocalQueue>,
+    permits: Option<OwnedSemaphorePermit>,
+    /// One permit, or all of them for a task that must enter alone.
+    needed: u32,
     has_waited: bool,
+    queue: Arc<LocalQueue>,
 }
 
 impl LocalTurn {
-    /// Keeps only one turn, so that new tasks queue on the server again once none waits in memory.
+    /// Joins the tasks whose nodes are under `path` and have `marker` in their names. The task of a
+    /// keyed lock always enters alone.
+    pub(crate) fn new(client: &Client, path: ZPath<'_>, marker: &str, is_keyed: bool) -> Self {
+        let id = QueueId {
+            server_path: path.prepend_chroot(client.root().as_path()),
+            marker: marker.to_owned(),
+        };
+        let queue = LocalQueue::get_or_create(client, id);
+        let is_crowded = Arc::strong_count(&queue) > MAX_NODES as usize;
+        Self {
+            permits: None,
+            needed: if is_keyed || is_crowded { MAX_NODES } else { 1 },
+            has_waited: false,
+            queue,
+        }
+    }
+
+    /// Enters if that needs no wait.
+    pub(crate) fn try_enter(&mut self) -> bool {
+        let permits = Arc::clone(&self.queue.permits).try_acquire_many_owned(self.needed);
+        self.permits = permits.ok();
+        self.permits.is_some()
+    }
+
+    /// Goes to the back of the queue, and waits to enter.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe. The task loses its place.
+    pub(crate) async fn enter(&mut self) {
+        self.permits = None;
+        self.has_waited = true;
+        let permits = Arc::clone(&self.queue.permits).acquire_many_owned(self.needed);
+        // An exhausted cooperative budget must not make a free lock look taken.
+        let permits = coop::unconstrained(permits).await;
+        self.permits = Some(permits.expect("the semaphore is never closed"));
+    }
+
+    /// Keeps only one permit, so that later tasks can enter unless they must be alone too.
     pub(crate) fn admit_others(&mut self) {
-        drop(self.permits.split(self.permits.num_permits() - 1));
+        self.permits = self.permits.take().and_then(|mut permits| permits.split(1));
     }
 
     /// Ends the turn of a task that has timed out on the server.
@@ -133,6 +140,11 @@ impl LocalTurn {
         if self.has_waited {
             self.queue.has_wasted_turn.store(true, Ordering::Relaxed);
         }
+    }
+
+    /// Returns whether a task has waited in this queue, only to time out on the server.
+    pub(crate) fn is_overloaded(&self) -> bool {
+        self.queue.has_wasted_turn.load(Ordering::Relaxed)
     }
 }
 

@@ -183,6 +183,27 @@ async fn tasks_queue_on_the_server_again_once_none_waits_in_memory() {
     assert_eq!(ok(mutex.participants()).await.len(), MAX_NODES);
 }
 
+/// The looping tasks keep the local queue from ever being empty.
+#[tokio::test(start_paused = true)]
+async fn client_regains_its_share_after_a_burst() {
+    const LOOPS: usize = 8;
+    let (client, _proxy) = connect(&simulated_server()).await;
+    let mutex = new_mutex(&client);
+    let mut loops = JoinSet::<()>::new();
+    for _ in 0..LOOPS {
+        let mutex = mutex.clone();
+        loops.spawn(async move {
+            loop {
+                mutex.with_lock(|_| sleep(SETTLE)).await.unwrap();
+            }
+        });
+    }
+    sleep(SECOND).await;
+    join_all((0..TASKS).map(|_| release_when_granted(spawn_acquire(&mutex)))).await;
+    sleep(5 * SECOND).await;
+    assert!(ok(mutex.participants()).await.len() >= LOOPS - 1);
+}
+
 #[tokio::test(start_paused = true)]
 async fn holder_reenters_and_can_be_revoked_while_tasks_wait_in_memory() {
     let (client, _proxy) = connect(&simulated_server()).await;
@@ -221,17 +242,16 @@ async fn task_that_is_about_to_time_out_keeps_its_place_without_overload() {
     let (client, _proxy) = connect(&simulated_server()).await;
     let key = KeyedMutex::new(&client, "/keys").unwrap().key("a").unwrap();
     let holder = ok(key.acquire()).await;
+    let later = spawn_acquire(&key);
     let release = async {
-        let later = spawn_acquire(&key);
         sleep(SECOND - 10 * ROUND_TRIP).await;
         ok(holder.release()).await;
-        later
     };
-    let (guard, later) = tokio::join!(biased; key.acquire_timeout(SECOND), release);
+    let (guard, ()) = tokio::join!(biased; key.acquire_timeout(SECOND), release);
     assert!(guard.is_ok() && !later.is_finished());
 }
 
-/// Makes [`TASKS`] timed and as many try calls at once on each type of lock, and returns the errors.
+/// Makes [`TASKS`] timed and as many try calls at once on each type of lock. All must fail.
 async fn errors_of_burst(client: &Client) -> Vec<Error> {
     let mutex = new_mutex(client);
     let key = KeyedMutex::new(client, "/keys").unwrap().key("a").unwrap();
