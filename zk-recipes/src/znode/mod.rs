@@ -15,7 +15,7 @@ pub(crate) mod wait_until;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use zk_client::{Client, Create, CreateMode, NodeData};
+use zk_client::{Client, Create, CreateMode, ErrorCode, NodeData};
 use zk_proto::frame::DEFAULT_MAX_FRAME_BYTES;
 use zk_proto::{ZPath, ZPathBuf};
 
@@ -147,6 +147,12 @@ pub(crate) fn is_unreadable(error: &zk_client::Error) -> bool {
         )
 }
 
+/// Returns `true` if the reply to a multi-read exceeded the client's limit, or that of `zk-server`.
+pub(crate) fn is_batch_too_large(error: &zk_client::Error) -> bool {
+    matches!(error.kind(), zk_client::ErrorKind::ReplyTooLarge { .. })
+        || error.code() == Some(ErrorCode::MARSHALLING_ERROR)
+}
+
 /// Reads the children listed in `names`, in batches.
 ///
 /// If a read fails and `should_skip` returns `true` for the error, that child is omitted from the
@@ -167,10 +173,8 @@ pub(crate) async fn read_named(
             .map(|name| (reads.get_data(child_path(path, &name)), name))
             .collect();
         let results = match reads.commit().await {
-            // The reply exceeded the size limit, so read the children one at a time.
-            Err(error) if matches!(error.kind(), zk_client::ErrorKind::ReplyTooLarge { .. }) => {
-                None
-            }
+            // Read the children one at a time instead.
+            Err(error) if is_batch_too_large(&error) => None,
             results => Some(results?),
         };
         for (read, name) in batch {

@@ -190,6 +190,25 @@ async fn cache_reads_about_128_kb_per_reply() {
     assert!(bytes > 2 * NODE_BYTES, "reads are not batched");
 }
 
+/// The small nodes make the cache expect small ones, and `zk-server` limits a multi-read to 4 MiB.
+#[tokio::test]
+async fn cache_loads_large_nodes_that_follow_many_small_ones() {
+    let (fixture, client, _proxy) = setup_proxied("bounds-large").await;
+    let small = (0..500).map(|n| format!("{}/a{n}", fixture.path));
+    join_all(small.map(|path| create(&client, path, ""))).await;
+    for n in 0..8 {
+        create(
+            &client,
+            format!("{}/a250-{n}", fixture.path),
+            vec![7; 900_000],
+        )
+        .await;
+    }
+    let cache = CuratorCache::start(&client, &fixture.path).unwrap();
+    ok(cache.sync()).await;
+    assert_eq!(cache.snapshot().len(), 509);
+}
+
 #[tokio::test(start_paused = true)]
 async fn simulated_cleanup_takes_a_few_round_trips_for_any_number_of_nodes() {
     const ROUND_TRIP: Duration = Duration::from_millis(100);

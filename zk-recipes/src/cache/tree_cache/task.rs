@@ -25,6 +25,7 @@ use crate::session::backoff::{Backoff, MAX_DELAY, pause};
 use crate::session::{AttemptError, ConnectionMonitor, ConnectionState};
 use crate::sync::RwLock;
 use crate::znode::commit_marker::is_commit_marker;
+use crate::znode::is_batch_too_large;
 use crate::znode::persistent_watch::{ManagedWatch, WatchScope};
 
 /// The maximum number of reads in one request.
@@ -130,7 +131,7 @@ impl CacheTask {
                 AttemptError::Closed => return,
                 AttemptError::SessionEnded => {}
                 AttemptError::Request(error)
-                    if is_reply_too_large(&error) && self.batch_size > 1 =>
+                    if is_batch_too_large(&error) && self.batch_size > 1 =>
                 {
                     self.batch_size = 1;
                     self.planner = self.new_planner();

@@ -90,6 +90,17 @@ async fn peek_many_reads_items_in_batches_and_skips_bad_ones() {
     }
 }
 
+/// `zk-server` refuses a multi-read whose reply would exceed 4 MiB.
+#[tokio::test(start_paused = true)]
+async fn peek_many_reads_items_that_are_too_large_for_a_batch() {
+    let (client, _proxy) = connect().await;
+    let queue = DistributedQueue::new(&client, PATH).unwrap();
+    for _ in 0..6 {
+        ok(queue.put(vec![7; 900_000])).await;
+    }
+    assert_eq!(ok(queue.peek_many(10)).await.len(), 6);
+}
+
 #[tokio::test(start_paused = true)]
 async fn concurrent_puts_are_pipelined_up_to_max_items() {
     for count in SIZES {
