@@ -186,6 +186,7 @@ struct Contender {
     /// The number of permits that this contender takes while it holds the lock. The total number of
     /// permits is [`History::capacity`].
     share: u32,
+    max_work_ms: u64,
     history: Arc<Mutex<History>>,
     rng: fastrand::Rng,
     seed: u64,
@@ -213,7 +214,7 @@ impl Contender {
         };
         loop {
             let token = guard.fencing_token().get();
-            let duration = random_millis(&mut self.rng, 25_000);
+            let duration = random_millis(&mut self.rng, self.max_work_ms);
             let work = guard.run(async {
                 let _section = CriticalSection::enter(token, share, &self.history, self.seed);
                 tokio::time::sleep(duration).await;
@@ -251,7 +252,17 @@ impl Contender {
 
 /// Runs the chaos workload with four contenders of `kind` and two of `other`. Each comes with the
 /// number of permits that it takes.
-async fn run_chaos(capacity: u32, (kind, share): (LockKind, u32), other: (LockKind, u32)) {
+async fn run_chaos(capacity: u32, each: (LockKind, u32), other: (LockKind, u32)) {
+    run_chaos_with(1, capacity, each, other).await;
+}
+
+/// Like [`run_chaos`], with `others` contenders of `other` on each of two clients.
+async fn run_chaos_with(
+    others: u64,
+    capacity: u32,
+    (kind, share): (LockKind, u32),
+    other: (LockKind, u32),
+) {
     let seed = testkit::seed();
     let server = simulated_server();
     let history = Arc::new(Mutex::new(History::new(capacity)));
@@ -265,12 +276,14 @@ async fn run_chaos(capacity: u32, (kind, share): (LockKind, u32), other: (LockKi
         let client = proxy.builder(TIMEOUT).allow_read_only().connect();
         let client = client.await.unwrap();
         let rng = |salt| fastrand::Rng::with_seed(seed ^ (index << 8) ^ salt);
-        // Every second client has two contenders that share its session.
-        for salt in 2..=2 + index % 2 {
+        // Every second client has several contenders that share its session.
+        for salt in 2..=2 + index % 2 * others {
             let (kind, share) = if salt == 2 { (kind, share) } else { other };
             let contender = Contender {
                 recipe: kind.on(&client, PATH),
                 share,
+                // A pass through a longer queue must not take longer.
+                max_work_ms: 25_000 / others,
                 history: Arc::clone(&history),
                 rng: rng(salt),
                 seed,
@@ -340,4 +353,17 @@ async fn semaphore_mutex_preserves_mutual_exclusion_under_chaos() {
 #[tokio::test(start_paused = true)]
 async fn multi_lock_preserves_mutual_exclusion_under_chaos() {
     run_chaos(1, (MultiLock, 1), (MultiLock, 1)).await;
+}
+
+/// Two clients have more tasks than may queue on the server.
+#[tokio::test(start_paused = true)]
+async fn tasks_that_wait_in_memory_neither_overlap_nor_hang_under_chaos() {
+    const TASKS: u64 = 30;
+    run_chaos_with(TASKS, 1, (LockKind::Mutex, 1), (LockKind::Mutex, 1)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn semaphore_waiters_in_memory_respect_lease_limit_under_chaos() {
+    const TASKS: u64 = 30;
+    run_chaos_with(TASKS, 3, (Semaphore, 1), (Semaphore, 1)).await;
 }
