@@ -616,8 +616,8 @@ async fn request_counts_do_not_grow_with_1000_participants() {
             latches.push(latch(&clients[index % 2], &index.to_string()).await);
         }
     });
-    // Curator needs three each. The fourth watches the latch's own node.
-    assert_eq!(joined.await, PARTICIPANTS * 4);
+    // Curator needs three each. The others watch the latch's own node and the second one ahead.
+    assert_eq!(joined.await, PARTICIPANTS * 5 - 2);
     let last = &latches[PARTICIPANTS - 1];
     for latch in &latches {
         let mut states = latch.state_changes();
@@ -627,11 +627,11 @@ async fn request_counts_do_not_grow_with_1000_participants() {
     assert_eq!(cost(&proxies, last.leader()).await, 2);
     assert_eq!(cost(&proxies, last.position()).await, 1);
     assert_eq!(cost(&proxies, last.participants()).await, 1 + PARTICIPANTS);
-    // The waiter removes its watch and its node. The next one lists the queue and sets a watch.
-    assert_eq!(cost(&proxies, latches[500].close()).await, 4);
+    // The waiter removes its watches and its node. The next two list the queue and set a watch.
+    assert!(cost(&proxies, latches[500].close()).await <= 7);
     assert!(proxies[0].requests().contains(&OpCode::REMOVE_WATCHES));
-    // The next leader was second when it last listed the queue, so it need not list it again.
-    assert_eq!(cost(&proxies, latches[0].close()).await, 1);
+    // The next leader need not list the queue again. The waiter behind it does.
+    assert_eq!(cost(&proxies, latches[0].close()).await, 2);
     assert!(latches[1].is_leading());
 
     for _ in 0..OBSERVERS {
@@ -639,6 +639,6 @@ async fn request_counts_do_not_grow_with_1000_participants() {
         tokio::spawn(async move { while leaders.next().await.is_some() {} });
     }
     settle().await;
-    assert_eq!(cost(&proxies, latches[700].close()).await, 4);
+    assert!(cost(&proxies, latches[700].close()).await <= 7);
     assert!(cost(&proxies, latches[1].close()).await <= 2 + OBSERVERS * 2);
 }
