@@ -369,9 +369,9 @@ async fn update_fails_when_key_is_unreadable_or_ephemeral() {
     create_unreadable(&other, &names).await;
     let add = |range: &mut Range| range.names = [("a".to_owned(), 1)].into();
     let error = fails(config.update(add)).await;
-    if fixture.server.kind().filters_events_by_acl() {
-        assert_eq!(error.code(), Some(ErrorCode::NODE_EXISTS), "{error}");
-    } else {
+    // Even without an event, a listing that was still under way can show the node.
+    let is_hidden = fixture.server.kind().filters_events_by_acl();
+    if !(is_hidden && error.code() == Some(ErrorCode::NODE_EXISTS)) {
         assert_kind!(error, Configuration(Unreadable { .. }));
     }
     assert_message(&error, &names);
