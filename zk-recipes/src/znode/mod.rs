@@ -147,7 +147,7 @@ pub(crate) fn is_unreadable(error: &zk_client::Error) -> bool {
         )
 }
 
-/// Returns `true` if the reply to a multi-read exceeded the client's limit, or that of `zk-server`.
+/// Returns `true` if the reply to a multi-read exceeded the client's or `zk-server`'s limit.
 pub(crate) fn is_batch_too_large(error: &zk_client::Error) -> bool {
     matches!(error.kind(), zk_client::ErrorKind::ReplyTooLarge { .. })
         || error.code() == Some(ErrorCode::MARSHALLING_ERROR)
