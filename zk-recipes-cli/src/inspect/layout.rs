@@ -14,7 +14,7 @@ pub(crate) const DEAD_LETTERS_SUFFIX: &str = "-dead-letters";
 /// The node that opens a double barrier.
 pub(crate) const READY_NODE: &str = "ready";
 /// The children of a kazoo `LockingQueue`, which hold its items and its claims.
-pub(crate) const LOCKING_QUEUE_NODES: [&str; 2] = ["entries", "taken"];
+const LOCKING_QUEUE_NODES: [&str; 2] = ["entries", "taken"];
 /// The suffix of the path at which the waiters of a kazoo `Semaphore` queue.
 pub(super) const KAZOO_SEMAPHORE_SUFFIX: &str = "-__lock__";
 const SEQUENCE_DIGITS: usize = 10;
@@ -67,7 +67,7 @@ pub(crate) fn may_have_waiters(path: &str, names: &Names) -> bool {
 /// Selects the child whose content is most likely to identify a recipe other than a lock.
 pub(crate) fn sample_name(names: &Names) -> Option<&str> {
     // The newest item is the least likely to be consumed before it is read.
-    let item = names.iter().filter(|name| is_queue_item(name)).max();
+    let item = queue_items(names).max();
     let is_candidate = |name: &&str| *name != READY_NODE && !is_contender(name) && !is_lease(name);
     item.or_else(|| names.iter().find(is_candidate))
 }
@@ -90,7 +90,7 @@ pub(crate) fn from_sample(path: &str, names: &Names, sample: Option<Sample<'_>>)
     }
     // The token below a claim's `owner-<item>` node looks like a barrier's member.
     let is_claim = (path.rsplit_once("/owner-")).is_some_and(|(_, item)| is_queue_item(item));
-    let is_member = |name| name == READY_NODE || is_uuid(name);
+    let is_member = |name| name == READY_NODE || is_barrier_member(name);
     (sample.is_ephemeral && !is_claim && names.iter().all(is_member))
         .then_some(Layout::DoubleBarrier)
 }
@@ -145,6 +145,19 @@ fn is_contender(name: &str) -> bool {
     RecipeKind::from_child_name(name).is_some()
 }
 
+/// Returns the paths of the items and of the claims of the queue at `path`.
+pub(crate) fn queue_paths(path: &str, layout: Layout) -> [String; 2] {
+    if layout == Layout::LockingQueue {
+        LOCKING_QUEUE_NODES.map(|name| super::child_path(path, name))
+    } else {
+        [path.to_owned(), format!("{path}{CLAIMS_SUFFIX}")]
+    }
+}
+
+pub(crate) fn queue_items(names: &Names) -> impl Iterator<Item = &str> + Clone {
+    names.iter().filter(|name| is_queue_item(name))
+}
+
 pub(crate) fn is_queue_item(name: &str) -> bool {
     let is_item = |prefix: &str| {
         let priority = (prefix.strip_prefix("entry-")).and_then(|rest| rest.strip_suffix('-'));
@@ -172,6 +185,10 @@ pub(crate) fn is_uuid(name: &str) -> bool {
 /// Returns whether `name` is a UUID without hyphens, as kazoo names a barrier's members.
 pub(crate) fn is_kazoo_uuid(name: &str) -> bool {
     name.len() == KAZOO_UUID_DIGITS && name.chars().all(|ch| ch.is_ascii_hexdigit())
+}
+
+pub(crate) fn is_barrier_member(name: &str) -> bool {
+    is_uuid(name) || is_kazoo_uuid(name)
 }
 
 fn is_service_instance(data: &[u8]) -> bool {
@@ -216,6 +233,12 @@ mod tests {
             ("queue-settings", false, "", None),
             ("queue-0000000001", true, "", None),
             (UUID, true, "10.0.0.1", Some(Layout::DoubleBarrier)),
+            (
+                &UUID.replace('-', ""),
+                true,
+                "",
+                Some(Layout::DoubleBarrier),
+            ),
             (UUID, false, "10.0.0.1", None),
             (UUID, true, instance, Some(Layout::Service)),
             ("members", false, "ada bob eve", None),

@@ -32,6 +32,14 @@ pub(crate) const MAX_ROWS: usize = 1_000;
 /// The maximum length of the node data that labels a participant.
 const MAX_LABEL_BYTES: usize = 200;
 
+/// The load that some reads put on the ensemble.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Usage {
+    pub(crate) requests: usize,
+    /// The size of the node data that was read.
+    pub(crate) bytes: usize,
+}
+
 /// The result of [`read_lock`].
 pub(crate) enum LockRead {
     Read(Contenders),

@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use axum::body::Body;
+use axum::extract::rejection::JsonRejection;
 use axum::extract::{Query, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -16,6 +17,7 @@ use zk_client::SessionState;
 use super::error::ApiError;
 use super::load::{Feed, Reply};
 use super::security::{self, Token};
+use super::write::Write;
 use super::{Console, assets, demo, tree};
 
 type Shared = State<Arc<Console>>;
@@ -26,6 +28,7 @@ pub(super) fn router(console: Arc<Console>, token: Token) -> Router {
         .route("/recipes", get(recipes))
         .route("/ensemble", get(ensemble))
         .route("/node", get(node))
+        .route("/contender", get(contender))
         .route("/children", get(children))
         .route("/search", get(search))
         .route("/write", post(write))
@@ -40,10 +43,12 @@ pub(super) fn router(console: Arc<Console>, token: Token) -> Router {
         .layer(middleware::from_fn(security::require_same_origin))
 }
 
-/// Reports the console's own state, without sending a request to the ensemble.
+/// Reports the console's own state, without waiting for the ensemble.
 async fn status(State(console): Shared) -> Json<Value> {
     let health = console.client.health();
+    let is_silent = console.probe.get().is_none();
     let state = match health.state {
+        SessionState::Connected { .. } if is_silent => "unresponsive",
         SessionState::Connected {
             read_only: true, ..
         } => "read-only",
@@ -83,6 +88,10 @@ async fn node(State(console): Shared, Query(query): Query<tree::Selection>) -> R
     read(&console, console.tree.node(&console.client, query)).await
 }
 
+async fn contender(State(console): Shared, Query(query): Query<tree::Selection>) -> Response {
+    read(&console, console.tree.contender(&console.client, query)).await
+}
+
 async fn children(State(console): Shared, Query(query): Query<tree::Selection>) -> Response {
     read(&console, console.tree.children(&console.client, query)).await
 }
@@ -103,15 +112,21 @@ async fn read(console: &Console, reply: impl Future<Output = Reply>) -> Response
 
 async fn write(
     State(console): Shared,
-    Json(write): Json<tree::Write>,
+    write: Result<Json<Write>, JsonRejection>,
 ) -> Result<StatusCode, ApiError> {
     if !console.allow_writes {
         let message = "the console is read-only; restart `zk ui` with --allow-writes";
         return Err(ApiError::new(StatusCode::FORBIDDEN, message));
     }
+    let Json(write) = write.map_err(|rejection| match rejection.status() {
+        status @ StatusCode::PAYLOAD_TOO_LARGE => ApiError::new(status, "the data is too large"),
+        status => ApiError::new(status, rejection.body_text()),
+    })?;
     require_connection(&console)?;
-    console.tree.write(&console.client, write).await?;
-    Ok(StatusCode::NO_CONTENT)
+    let result = write.apply(&console.client).await;
+    // After a conflict, too, the user needs to see the current state.
+    console.tree.clear().await;
+    result.map(|()| StatusCode::NO_CONTENT)
 }
 
 async fn control_demo(

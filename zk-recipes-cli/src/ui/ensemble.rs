@@ -8,9 +8,10 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
-use zk_client::{Client, Host, Zxid};
+use zk_client::{Host, Zxid};
 
 use super::load::{Feed, REFRESH_INTERVAL, millis};
+use super::probe::Probe;
 use crate::command::admin::four_letter_word::send_four_letter_word;
 use crate::command::admin::stats::{ServerStats, lag, parse_zxid};
 use crate::session::Session;
@@ -33,7 +34,7 @@ struct Sample {
 /// Refreshes `feed` whenever a tab requests it.
 pub(super) async fn publish(
     session: &Session,
-    client: &Client,
+    probe: &Probe,
     hosts: &[Host],
     feed: &Feed,
 ) -> Infallible {
@@ -48,34 +49,28 @@ pub(super) async fn publish(
         if history.len() == MAX_HISTORY_SAMPLES {
             history.pop_front();
         }
+        let round_trips = probe.get().unwrap_or_default();
         history.push_back(json!({
             "time_ms": millis(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()),
             "rates": rates,
             "latencies": latencies.collect::<Vec<_>>(),
-            "read_ms": round_trip_ms(client, client.exists("/").send()).await,
-            "sync_ms": round_trip_ms(client, client.sync("/")).await,
+            "read_ms": round_trips.read.map(fractional_millis),
+            "sync_ms": round_trips.sync.map(fractional_millis),
         }));
         let leaders = (samples.iter()).filter(|one| one.stats.role.as_deref() == Some("leader"));
         let leader_zxid = leaders.filter_map(|leader| leader.zxid).max();
         let servers = (hosts.iter().zip(&samples).zip(rates))
             .map(|((host, sample), rate)| sample.to_json(host, rate, leader_zxid));
-        feed.publish(&json!({ "servers": servers.collect::<Value>(), "history": history }));
+        let report = json!({ "servers": servers.collect::<Value>(), "history": history });
+        // The timeout keeps the samples recent.
+        feed.publish(Instant::now(), &report);
         previous = samples;
         sleep(REFRESH_INTERVAL).await;
     }
 }
 
-/// Times `request`. Returns `None` if it failed, which the chart shows as a gap.
-async fn round_trip_ms<T>(
-    client: &Client,
-    request: impl Future<Output = Result<T, zk_client::Error>>,
-) -> Option<f64> {
-    if !client.state().is_connected() {
-        return None;
-    }
-    let start = Instant::now();
-    timeout(REPLY_TIMEOUT, request).await.ok()?.ok()?;
-    Some(start.elapsed().as_secs_f64() * 1000.0)
+fn fractional_millis(duration: Duration) -> f64 {
+    duration.as_secs_f64() * 1000.0
 }
 
 impl Sample {

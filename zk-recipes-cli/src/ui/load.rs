@@ -4,11 +4,13 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
+use serde::Serialize;
 use serde_json::Value;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::error::ApiError;
+use crate::inspect::Usage;
 use crate::inspect::scan::{Listing, Names};
 
 /// The time after which a report or a cached reply is read again.
@@ -38,6 +40,11 @@ impl Cost {
 
     pub(super) fn add_bytes(&mut self, bytes: usize) {
         self.0 += bytes / BYTES_PER_REQUEST;
+    }
+
+    pub(super) fn add_usage(&mut self, usage: Usage) {
+        self.add_requests(usage.requests);
+        self.add_bytes(usage.bytes);
     }
 
     /// Adds one step of a scan.
@@ -94,10 +101,11 @@ impl Feed {
         self.demand.notified().await;
     }
 
-    /// Replaces the report, which must be a nonempty JSON object.
-    pub(super) fn publish(&self, report: &Value) {
-        let report = report.to_string().into();
-        self.latest.send_replace(Some((Instant::now(), report)));
+    /// Replaces the report, which must be a nonempty JSON object. Its age counts from `read_at`,
+    /// when its first part was read.
+    pub(super) fn publish(&self, read_at: Instant, report: &impl Serialize) {
+        let report = serde_json::to_vec(report).expect("a report has only string keys");
+        self.latest.send_replace(Some((read_at, report.into())));
     }
 }
 

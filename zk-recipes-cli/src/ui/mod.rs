@@ -9,6 +9,8 @@
 //! | [`assets`] | The embedded front end |
 //! | [`security`] | The token, Host and Origin checks, and response headers |
 //! | [`recipes`], [`tree`], [`ensemble`] | The data behind each view |
+//! | [`mod@write`] | Changes to nodes, and who they would affect |
+//! | [`probe`] | Whether the server responds |
 //! | [`demo`] | The embedded ensemble and its workload |
 
 mod api;
@@ -17,9 +19,11 @@ mod demo;
 mod ensemble;
 mod error;
 mod load;
+mod probe;
 mod recipes;
 mod security;
 mod tree;
+mod write;
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -35,6 +39,7 @@ use crate::output::{Output, view};
 use crate::session::Session;
 use demo::Demo;
 use load::Feed;
+use probe::Probe;
 use security::Token;
 use tree::Tree;
 
@@ -66,6 +71,7 @@ struct Console {
     /// The connect string, for display.
     servers: String,
     allow_writes: bool,
+    probe: Probe,
     recipes: Feed,
     ensemble: Feed,
     tree: Tree,
@@ -102,6 +108,7 @@ impl Ui {
             client: client.without_retries(),
             servers: names.join(",") + &session.chroot()?.unwrap_or_default(),
             allow_writes: self.allow_writes,
+            probe: Probe::default(),
             recipes: Feed::default(),
             ensemble: Feed::default(),
             tree: Tree::default(),
@@ -123,9 +130,10 @@ impl Ui {
         output.print(&view::ConsoleUrl(&url))?;
         let router = api::router(Arc::clone(&console), token);
         let recipes = recipes::publish(&console.client, &self.barriers, &console.recipes);
-        let ensemble = ensemble::publish(session, &console.client, &hosts, &console.ensemble);
+        let ensemble = ensemble::publish(session, &console.probe, &hosts, &console.ensemble);
         tokio::select! {
             result = axum::serve(listener, router) => result.map_err(listen_failure),
+            never = console.probe.run(&console.client) => match never {},
             never = recipes => match never {},
             never = ensemble => match never {},
             _ = signals.wait_for_shutdown() => Ok(()),

@@ -1,10 +1,9 @@
-//! The data behind the tree view: nodes, pages of children, search and writes.
+//! The data behind the tree view: nodes, pages of children and search.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::StatusCode;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::future::join_all;
@@ -15,8 +14,9 @@ use tokio::time::Instant;
 use zk_client::{Acl, Client, Stat, Zxid};
 
 use super::error::ApiError;
-use super::load::{Cost, PacedCache, REFRESH_INTERVAL, Reply};
+use super::load::{Cost, PacedCache, REFRESH_INTERVAL, Reply, millis};
 use super::recipes::coverage_json;
+use super::write::read_contender;
 use crate::inspect::scan::{Names, Scan};
 use crate::inspect::{child_path, if_readable};
 use crate::output::view::{acl_json, stat_json};
@@ -39,34 +39,16 @@ pub(super) struct Selection {
     /// A case-insensitive substring that names must contain.
     #[serde(default)]
     filter: String,
+    /// The default is the page on which the name `reveal` is or would be.
+    page: Option<usize>,
     #[serde(default)]
-    page: usize,
-}
-
-/// A change to a node. Data is in base64. A version is unsigned, because -1 would match any.
-#[derive(Debug, Deserialize)]
-#[serde(tag = "op", rename_all = "snake_case")]
-pub(super) enum Write {
-    Create {
-        path: String,
-        data: String,
-    },
-    Set {
-        path: String,
-        data: String,
-        version: u32,
-        czxid: String,
-    },
-    Delete {
-        path: String,
-        version: u32,
-        czxid: String,
-    },
+    reveal: String,
 }
 
 #[derive(PartialEq)]
 enum Key {
     Node(String),
+    Contender(String),
     Children(Selection),
 }
 
@@ -74,6 +56,7 @@ enum Key {
 struct Listing {
     path: String,
     pzxid: Zxid,
+    read_at: Instant,
     /// The time until which the listing is used even if the children have changed.
     keep_until: Instant,
     names: Names,
@@ -107,6 +90,16 @@ impl Tree {
         self.reads.get(key, read).await
     }
 
+    pub(super) async fn contender(&self, client: &Client, selection: Selection) -> Reply {
+        let read = async {
+            let mut cost = Cost::default();
+            let contender = read_contender(client, &selection.path, &mut cost).await;
+            (contender, cost)
+        };
+        let key = Key::Contender(selection.path.clone());
+        self.reads.get(key, read).await
+    }
+
     pub(super) async fn children(&self, client: &Client, selection: Selection) -> Reply {
         let read = async {
             let mut cost = Cost::default();
@@ -133,35 +126,10 @@ impl Tree {
         self.searches.get(selection.clone(), read).await
     }
 
-    pub(super) async fn write(&self, client: &Client, write: Write) -> Result<(), ApiError> {
-        let invalid = |message| ApiError::new(StatusCode::BAD_REQUEST, message);
-        let decode = |data| (STANDARD.decode(data)).map_err(|_| invalid("the data is not base64"));
-        let exact = |version| i32::try_from(version).map_err(|_| invalid("invalid version"));
-        let result = match write {
-            Write::Create { path, data } => client.create(path, decode(data)?).await.map(drop),
-            Write::Set {
-                path,
-                data,
-                version,
-                czxid,
-            } => {
-                require_same_node(client, &path, &czxid).await?;
-                let set = client.set_data(path, decode(data)?);
-                set.version(exact(version)?).await.map(drop)
-            }
-            Write::Delete {
-                path,
-                version,
-                czxid,
-            } => {
-                require_same_node(client, &path, &czxid).await?;
-                client.delete(path).version(exact(version)?).await
-            }
-        };
-        // After a conflict, too, the user needs to see the current state.
+    /// Forgets the cached nodes and listings.
+    pub(super) async fn clear(&self) {
         self.listings.lock().await.clear();
         self.reads.clear().await;
-        Ok(result?)
     }
 
     async fn read_page(
@@ -170,12 +138,18 @@ impl Tree {
         selection: &Selection,
         cost: &mut Cost,
     ) -> Result<Value, ApiError> {
-        let listing = self.list(client, &selection.path, cost).await?;
+        let (listing, age) = self.list(client, &selection.path, cost).await?;
         let filter = selection.filter.to_lowercase();
         let matching = listing.names.iter().filter(|name| contains(name, &filter));
         let matches = matching.clone().count();
         let pages = matches.div_ceil(PAGE_CHILDREN).max(1);
-        let page = selection.page.min(pages - 1);
+        let page = selection.page.unwrap_or_else(|| {
+            let earlier = matching
+                .clone()
+                .take_while(|name| **name < *selection.reveal);
+            earlier.count() / PAGE_CHILDREN
+        });
+        let page = page.min(pages - 1);
         let names: Vec<_> = matching
             .skip(page * PAGE_CHILDREN)
             .take(PAGE_CHILDREN)
@@ -202,16 +176,19 @@ impl Tree {
             "matches": matches,
             "page": page,
             "pages": pages,
+            "age_ms": millis(age),
         }))
     }
 
     /// Returns the children of `path`, listing them only if they have changed.
+    ///
+    /// Also returns the age of a listing that is outdated, but too large to be read again yet.
     async fn list(
         &self,
         client: &Client,
         path: &str,
         cost: &mut Cost,
-    ) -> Result<Arc<Listing>, ApiError> {
+    ) -> Result<(Arc<Listing>, Duration), ApiError> {
         cost.add_requests(2);
         let stat = client.exists(path).await?;
         let mut listings = self.listings.lock().await;
@@ -228,6 +205,7 @@ impl Tree {
                 Arc::new(Listing {
                     path: path.to_owned(),
                     pzxid: stat.unwrap_or_default().pzxid,
+                    read_at: Instant::now(),
                     keep_until: Instant::now() + cost.pause() * RELIST_SLOWDOWN,
                     names,
                 })
@@ -235,23 +213,12 @@ impl Tree {
         };
         listings.truncate(MAX_CACHED_LISTINGS - 1);
         listings.push_front(Arc::clone(&listing));
-        Ok(listing)
+        let age = match stat {
+            Some(stat) if stat.pzxid != listing.pzxid => listing.read_at.elapsed(),
+            _ => Duration::ZERO,
+        };
+        Ok((listing, age))
     }
-}
-
-/// Fails if the node was deleted and created again, which resets its version.
-///
-/// ZooKeeper cannot make a write conditional on the czxid, so a short race remains.
-async fn require_same_node(client: &Client, path: &str, czxid: &str) -> Result<(), ApiError> {
-    let stat = client.exists(path).await?;
-    if stat.is_none_or(|stat| stat.czxid.to_string() == czxid) {
-        return Ok(());
-    }
-    let message = format!(
-        "{path}: not changed, because another client has replaced the node; review its current \
-         data and try again"
-    );
-    Err(ApiError::new(StatusCode::CONFLICT, message))
 }
 
 /// Reads a node. The parts that the client may not read are `null`.

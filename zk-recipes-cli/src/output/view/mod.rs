@@ -55,6 +55,8 @@ pub(crate) use quota::Quota;
 pub(crate) use search::{Match, Subtree};
 pub(crate) use shell::{History, Note, SessionEvent};
 pub(crate) use status::{MemberStatus, Status, Verdict};
+#[cfg(feature = "ui")]
+pub(crate) use summary::Row as SummaryRow;
 pub(crate) use summary::{RecipeList, RecipeStatus, Resumed, SetChange, StoredSet};
 pub(crate) use transfer::CopySummary;
 pub(crate) use version::Version;

@@ -37,7 +37,7 @@ impl View for OccupancyReport<'_> {
             Occupancy::DoubleBarrier(barrier) => json!({
                 "path": self.path,
                 "kind": "double barrier",
-                "is_open": (barrier.round != Round::Unknown).then_some(barrier.round == Round::Open),
+                "is_open": barrier.round.is_open(),
                 "member_count": barrier.members.count,
                 "members": rows_json(&barrier.members),
             }),

@@ -21,11 +21,11 @@ const MAX_NAMES: usize = 5;
 #[derive(Debug)]
 pub(crate) struct RecipeStatus<'a>(pub(crate) &'a str, pub(crate) Status);
 
-#[derive(Debug, Serialize)]
+#[derive(Debug)]
 pub(crate) struct Summary {
-    kind: &'static str,
-    warnings: Vec<String>,
-    facts: Vec<(&'static str, String)>,
+    pub(crate) kind: &'static str,
+    pub(crate) warnings: Vec<String>,
+    pub(crate) facts: Vec<(&'static str, String)>,
     /// The runs of a job, or the members of a group.
     pub(crate) rows: Vec<Row>,
 }

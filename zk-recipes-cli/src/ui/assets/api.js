@@ -1,4 +1,4 @@
-// Requests to `zk ui`, and the route in the URL's fragment.
+// Requests to `zk ui`.
 
 const TIMEOUT_MS = 30_000;
 
@@ -10,42 +10,37 @@ export function adoptToken() {
   history.replaceState(null, "", "#/recipes");
 }
 
-/** Throws an error with the HTTP `status`, which is missing if `zk ui` did not respond. */
-async function request(url, options = {}) {
+/** A failed request. Its HTTP `status` is `null` if `zk ui` did not respond. */
+class ApiError extends Error {
+  constructor(message, status, isOutcomeUnknown) {
+    super(message);
+    this.status = status;
+    this.isOutcomeUnknown = isOutcomeUnknown;
+  }
+}
+
+async function request(url, options, timeoutMs) {
   const headers = {
     authorization: `Bearer ${localStorage.getItem("token")}`,
     "content-type": "application/json",
   };
-  const signal = AbortSignal.timeout(TIMEOUT_MS);
-  const response = await fetch(`/api/${url}`, { ...options, headers, signal });
-  const isJson = response.headers.get("content-type") === "application/json";
-  const body = await (isJson ? response.json() : response.text());
+  const signal = AbortSignal.timeout(timeoutMs);
+  let response, body;
+  try {
+    response = await fetch(`/api/${url}`, { ...options, headers, signal });
+    const isJson = response.headers.get("content-type") === "application/json";
+    body = await (isJson ? response.json() : response.text());
+  } catch {
+    throw new ApiError("zk ui did not respond", null, true);
+  }
   if (response.ok) return body;
-  throw Object.assign(new Error(body.error ?? body), { status: response.status });
+  throw new ApiError(body.error ?? body, response.status, Boolean(body.is_outcome_unknown));
 }
 
-export const get = (name, params = {}) => request(`${name}?${new URLSearchParams(params)}`);
-
-export const post = (name, body) => request(name, { method: "POST", body: JSON.stringify(body) });
-
-export function currentRoute() {
-  const [, view, query] = location.hash.match(/^#\/(\w+)\??(.*)$/) ?? [];
-  return { view, params: Object.fromEntries(new URLSearchParams(query)) };
+export function get(name, params = {}, timeoutMs = TIMEOUT_MS) {
+  return request(`${name}?${new URLSearchParams(params)}`, {}, timeoutMs);
 }
 
-export function link(view, params = {}) {
-  const query = new URLSearchParams(Object.entries(params).filter(([, value]) => value));
-  return `#/${view}${query.size > 0 ? "?" : ""}${query.toString().replaceAll("%2F", "/")}`;
+export function post(name, body) {
+  return request(name, { method: "POST", body: JSON.stringify(body) }, TIMEOUT_MS);
 }
-
-/** Returns a link to the current view with some parameters changed. */
-export function relink(changes) {
-  const { view, params } = currentRoute();
-  return link(view ?? "recipes", { ...params, ...changes });
-}
-
-/** Returns a link that shows a node next to its siblings. */
-export const nodeLink = (path) => link("tree", { path, list: "parent" });
-
-/** Makes the page reload its data now. */
-export const requestRefresh = () => dispatchEvent(new Event("refresh"));

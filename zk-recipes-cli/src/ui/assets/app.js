@@ -1,68 +1,68 @@
 // The page shell: polling, connection status, theme and keyboard shortcuts.
 //
-// A view exports `load(params)`, which fetches its data, and `render(data, params, status)`.
+// A view exports `load(params)`, which fetches its data, and `render(data, page)`. The data may be
+// missing or belong to an earlier URL. `page` has the URL's `params`, the console's `status`, and
+// the `placeholder` for data that has not arrived.
 
-import { adoptToken, currentRoute, get, link } from "./api.js";
-import { badge, empty, h, notice, patch } from "./dom.js";
+import { adoptToken, get } from "./api.js";
+import { h, patch } from "./dom.js";
 import * as ensemble from "./ensemble.js";
-import { duration } from "./format.js";
+import { duration, sentence } from "./format.js";
+import { Loader } from "./loader.js";
 import * as recipes from "./recipes.js";
+import { currentRoute, link } from "./route.js";
 import * as tree from "./tree.js";
+import { badge, empty, notice } from "./widgets.js";
 
 const VIEWS = { recipes, tree, ensemble };
 const POLL_INTERVAL_MS = 1000;
-const OUTDATED_AFTER_MS = 5000;
+/** The wait for a reply after which data is stale. One more poll must fit into five seconds. */
+const MAX_SILENCE_MS = 3500;
+/** The age above which a view shows its age. A report on many recipes takes longer to refresh. */
+const MAX_AGE_MS = 5000;
 const STATES = {
   connected: ["Connected", "good"],
   "read-only": ["Read-only server", "warn"],
   connecting: ["Connecting", "warn"],
+  unresponsive: ["Not responding", "bad"],
   disconnected: ["Disconnected", "bad"],
   "auth-failed": ["Authentication failed", "bad"],
 };
 
+const loaders = Object.fromEntries(
+  Object.entries(VIEWS).map(([name, { load }]) => [name, new Loader(load, render)]),
+);
 let status = null;
 /** The error of the last status request, if it failed. */
 let statusError = null;
-/** The last data that was loaded, with the route that it belongs to. */
-let shown = null;
-let loadError = null;
-let isLoading = false;
-let needsReload = false;
+/** The selected item of a list that was last scrolled into view. */
+let revealed = null;
 
 function route() {
   const { view, params } = currentRoute();
   return { view: Object.hasOwn(VIEWS, view) ? view : "recipes", params };
 }
 
-async function loadView() {
-  if (isLoading) return;
-  [isLoading, needsReload] = [true, false];
-  const { view, params } = route();
-  try {
-    shown = { view, params, data: await VIEWS[view].load(params) };
-    loadError = null;
-  } catch (error) {
-    loadError = error;
-  }
-  isLoading = false;
-  render();
-  if (needsReload) loadView();
-}
-
 function refresh() {
   adoptToken();
-  needsReload = true;
-  loadView();
+  const { view, params } = route();
+  for (const [name, loader] of Object.entries(loaders)) {
+    if (name !== view) loader.clear();
+  }
+  loaders[view].load(params);
+  render();
 }
 
 async function poll() {
   // A hidden tab causes no load.
   if (!document.hidden) {
     try {
-      [status, statusError] = [await get("status"), null];
-      loadView();
+      status = await get("status", {}, MAX_SILENCE_MS);
+      statusError = null;
+      const { view, params } = route();
+      loaders[view].load(params);
       // Keeps the charts' history filled while another view is open.
-      if (route().view !== "ensemble") await get("ensemble");
+      if (view !== "ensemble") loaders.ensemble.load({});
     } catch (error) {
       statusError = error;
     }
@@ -77,6 +77,9 @@ function connectionProblem() {
   if (!status || status.state === "connected" || status.state === "read-only") return null;
   if (status.state === "auth-failed") {
     return "The server rejected the credentials (AuthFailed). Restart zk ui with valid ones.";
+  }
+  if (status.state === "unresponsive") {
+    return "ZooKeeper is not responding, so recipes and nodes may be out of date.";
   }
   const reason = status.last_disconnect ? ` (${status.last_disconnect})` : "";
   return `Not connected to ZooKeeper${reason}. Retrying; recipes and nodes may be out of date.`;
@@ -102,21 +105,31 @@ function renderHeader(current) {
 }
 
 function render() {
-  const { view } = route();
+  const { view, params } = route();
+  const { data, error, silenceMs } = loaders[view];
   const problem = connectionProblem();
-  const data = shown?.view === view ? shown.data : null;
-  const isOutdated = data?.age_ms > OUTDATED_AFTER_MS;
+  const isSilent = silenceMs > MAX_SILENCE_MS;
+  const ageMs = silenceMs + (data?.age_ms ?? 0);
   patch(document.getElementById("header"), renderHeader(view));
   patch(
     document.getElementById("alerts"),
-    problem ? notice("bad", problem) : loadError && notice("bad", loadError.message),
-    isOutdated && notice("warn", `This view was last updated ${duration(data.age_ms)} ago.`),
+    problem ? notice("bad", problem) : error && notice("bad", sentence(error.message)),
+    (isSilent || ageMs > MAX_AGE_MS) &&
+      notice("warn", `This view was last updated ${duration(ageMs)} ago.`),
   );
   const main = document.getElementById("view");
   // The ensemble view needs no session, so it stays current without a quorum.
-  main.classList.toggle("stale", Boolean(statusError || (problem && view !== "ensemble")));
+  const isStale = statusError || error || isSilent || (problem && view !== "ensemble");
+  main.classList.toggle("stale", Boolean(isStale));
   const placeholder = problem ? empty("No data", "Waiting for a connection.") : empty("Loading…");
-  patch(main, data && status ? VIEWS[view].render(data, shown.params, status) : placeholder);
+  patch(main, status ? VIEWS[view].render(data, { params, status, placeholder }) : placeholder);
+  revealSelection();
+}
+
+function revealSelection() {
+  const selected = document.querySelector(".list [aria-current]");
+  if (selected !== revealed) selected?.scrollIntoView({ block: "nearest" });
+  revealed = selected;
 }
 
 function toggleTheme() {
@@ -144,7 +157,7 @@ const SHORTCUTS = {
 
 addEventListener("keydown", (event) => {
   if (event.ctrlKey || event.metaKey || event.altKey) return;
-  if (document.getElementById("dialog").open) return;
+  if (document.querySelector("dialog[open]")) return;
   if (event.target.matches("input")) {
     if (event.key === "Escape") event.target.blur();
   } else if (Object.hasOwn(SHORTCUTS, event.key)) {
@@ -154,6 +167,9 @@ addEventListener("keydown", (event) => {
 });
 addEventListener("hashchange", refresh);
 addEventListener("refresh", refresh);
+document.addEventListener("visibilitychange", () => {
+  if (!document.hidden) refresh();
+});
 
 const systemTheme = matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "light";
 document.documentElement.dataset.theme = localStorage.getItem("theme") ?? systemTheme;

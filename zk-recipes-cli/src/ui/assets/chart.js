@@ -1,7 +1,8 @@
 // Line charts of the last minutes.
 
-import { card, h } from "./dom.js";
+import { h } from "./dom.js";
 import { number } from "./format.js";
+import { card } from "./widgets.js";
 
 const [WIDTH, HEIGHT] = [420, 170];
 const PLOT = { left: 44, right: WIDTH - 14, top: 14, bottom: HEIGHT - 24 };

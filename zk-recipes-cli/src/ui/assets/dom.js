@@ -3,7 +3,7 @@
 import { visible } from "./format.js";
 
 const SVG_TAGS = new Set(["svg", "path", "line", "text"]);
-const HANDLERS = ["onclick", "oninput", "onsubmit"];
+const HANDLERS = ["onchange", "onclick", "onclose", "oninput", "onsubmit"];
 
 /** Creates an element from a selector such as `div.card`. Skips `null` and `false` values. */
 export function h(selector, attributes = {}, ...children) {
@@ -20,21 +20,55 @@ export function h(selector, attributes = {}, ...children) {
   return element;
 }
 
-/** Updates the children of `parent` in place, which preserves focus, selection and scrolling. */
+/**
+ * Updates the children of `parent` in place, which preserves focus, selection and scrolling.
+ *
+ * An element that stands for one of several things needs a `data-key` that names it. Otherwise, the
+ * focus would move to another thing when they shift.
+ */
 export function patch(parent, ...children) {
-  const [before, after] = [[...parent.childNodes], toNodes(children)];
-  after.forEach((node, index) => {
-    if (index < before.length) patchNode(before[index], node);
-    else parent.append(node);
-  });
-  before.slice(after.length).forEach((node) => node.remove());
+  const focused = document.activeElement;
+  patchChildren(parent, toNodes(children));
+  // Moving an element takes its focus away.
+  if (focused !== document.activeElement) focused.focus({ preventScroll: true });
+}
+
+function patchChildren(parent, nodes) {
+  const before = byKey(parent.childNodes);
+  const after = byKey(nodes);
+  for (const [key, old] of before) {
+    if (!after.has(key)) old.remove();
+  }
+  let next = parent.firstChild;
+  for (const [key, wanted] of after) {
+    const node = before.get(key) ?? wanted;
+    if (node !== wanted) patchNode(node, wanted);
+    if (node === next) next = next.nextSibling;
+    else parent.insertBefore(node, next);
+  }
+}
+
+/** Indexes siblings by what they stand for. Those that look alike are told apart by their order. */
+function byKey(nodes) {
+  const counts = new Map();
+  const index = new Map();
+  for (const node of nodes) {
+    const identity = node instanceof Element && (node.dataset.key ?? (node.id || node.classList));
+    const name = `${node.nodeName} ${identity}`;
+    counts.set(name, (counts.get(name) ?? 0) + 1);
+    index.set(`${counts.get(name)} ${name}`, node);
+  }
+  return index;
 }
 
 function patchNode(old, node) {
-  if (old.nodeName !== node.nodeName) return old.replaceWith(node);
   if (old.nodeType === Node.TEXT_NODE) {
     if (old.data !== node.data) old.data = node.data;
     return;
+  }
+  // What the user has typed stays until the view asks for another value.
+  if (old.nodeName === "INPUT" && old.defaultValue !== node.value && old.value !== node.value) {
+    old.value = node.value;
   }
   for (const name of old.getAttributeNames()) {
     if (!node.hasAttribute(name)) old.removeAttribute(name);
@@ -43,8 +77,7 @@ function patchNode(old, node) {
     if (old.getAttribute(name) !== value) old.setAttribute(name, value);
   }
   for (const handler of HANDLERS) old[handler] = node[handler];
-  if (old.nodeName === "INPUT" && old !== document.activeElement) old.value = node.value;
-  patch(old, ...node.childNodes);
+  patchChildren(old, node.childNodes);
 }
 
 const isPresent = (value) => value !== null && value !== undefined && value !== false;
@@ -52,20 +85,4 @@ const isPresent = (value) => value !== null && value !== undefined && value !== 
 function toNodes(children) {
   const toNode = (child) => (child instanceof Node ? child : new Text(visible(String(child))));
   return children.flat(Infinity).filter(isPresent).map(toNode);
-}
-
-export const badge = (text, tone = "plain") => h(`span.badge.${tone}`, {}, text);
-
-export const empty = (title, text) => h("div.empty", {}, h("strong", {}, title), h("p", {}, text));
-
-export const notice = (tone, ...content) => h(`div.notice.${tone}`, {}, content);
-
-export function table(headings, rows) {
-  const row = (tag, cells) => h("tr", {}, cells.map((cell) => h(tag, {}, cell)));
-  const head = headings.length > 0 && h("thead", {}, row("th", headings));
-  return h("table", {}, head, h("tbody", {}, rows.map((cells) => row("td", cells))));
-}
-
-export function card(title, aside, ...content) {
-  return h("section.card", {}, h("div.card-head", {}, h("h3", {}, title), aside), content);
 }

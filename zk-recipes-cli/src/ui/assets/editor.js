@@ -1,102 +1,104 @@
-// Controls that change something: node edits and the demo's faults.
+// The field in which a node's data is edited, as text or in hexadecimal.
 
-import { link, post, requestRefresh } from "./api.js";
-import { h, notice, patch } from "./dom.js";
-import * as format from "./format.js";
+import { decodeText, encodeText, fromHex, isPlainText, toHex } from "./bytes.js";
+import { h, patch } from "./dom.js";
+import { count, countInvisible, sentence } from "./format.js";
+import { Lines } from "./lines.js";
 
-const dialog = document.getElementById("dialog");
-const closeButton = (label) =>
-  h("button", { type: "button", onclick: () => dialog.close() }, label);
+const FORMATS = ["Text", "Hex"];
+const INVALID_HEX = "the data must consist of pairs of hexadecimal digits";
+const NOT_UTF8 = "these bytes are not UTF-8; to replace them with text, clear the field first";
 
-function show(title, ...content) {
-  dialog.replaceChildren(h("h3", { id: "dialog-title" }, title), ...content);
-  dialog.showModal();
-}
+export class Editor {
+  element;
+  #input = h("textarea.mono", { rows: 10, spellcheck: "false", "aria-label": "Data" });
+  #size = h("span.muted", { id: "size" });
+  #radios;
+  #format;
+  #lines;
+  /** The bytes that were put into the text area, and its value at that time. */
+  #original;
 
-function describe(error) {
-  // `fetch` fails with these types, without a response.
-  const isUnanswered = error instanceof TypeError || error instanceof DOMException;
-  return isUnanswered ? "zk ui did not respond; the change may have taken effect." : error.message;
-}
+  constructor(bytes, prefersHex = false) {
+    this.#radios = FORMATS.map((value) =>
+      h("input", { type: "radio", name: "format", value, onchange: () => this.#switchTo(value) }),
+    );
+    const choices = this.#radios.map((radio) => h("label", {}, radio, radio.value));
+    this.#input.oninput = () => {
+      this.#lines.update(this.#input.value);
+      this.#showSize();
+    };
+    this.element = h(
+      "div.editor",
+      {},
+      h("div.formats", { role: "radiogroup", "aria-label": "Format" }, choices),
+      this.#input,
+      h("div", { role: "status" }, this.#size),
+    );
+    this.load(bytes, prefersHex);
+  }
 
-/** Opens a form that stays open, with its input, until `submit` succeeds. */
-function showForm(title, fields, verb, submit) {
-  const errors = h("div", { role: "alert" });
-  const button = h("button.primary", { type: "submit" }, verb);
-  const onsubmit = async (event) => {
-    event.preventDefault();
-    button.disabled = true;
-    try {
-      await submit();
-      dialog.close();
-    } catch (error) {
-      patch(errors, notice("bad", describe(error)));
+  /** Replaces the input. Data with control characters, which would not show, opens in hex. */
+  load(bytes, prefersHex = this.#format === "Hex") {
+    this.#show(bytes, prefersHex || !isPlainText(bytes) ? "Hex" : "Text");
+  }
+
+  focus() {
+    this.#input.focus();
+  }
+
+  /** Returns the data, or throws if the input is not valid. */
+  bytes() {
+    const bytes = this.#parse();
+    if (!bytes) throw new Error(INVALID_HEX);
+    return bytes;
+  }
+
+  #parse() {
+    const { value } = this.#input;
+    // Undoing an edit does not restore the endings of the lines that it removed.
+    if (value === this.#original.value) return this.#original.bytes;
+    return this.#format === "Hex" ? fromHex(value) : encodeText(this.#lines.toString());
+  }
+
+  #show(bytes, format) {
+    this.#format = format;
+    this.#lines = new Lines(format === "Hex" ? toHex(bytes) : decodeText(bytes));
+    this.#original = { bytes, value: this.#lines.value };
+    this.#input.value = this.#lines.value;
+    this.#checkRadio();
+    this.#showSize();
+  }
+
+  /** Shows the same bytes in another format, if that is possible. */
+  #switchTo(format) {
+    const bytes = this.#parse();
+    if (bytes && (format === "Hex" || decodeText(bytes) !== null)) {
+      this.#show(bytes, format);
+    } else {
+      this.#checkRadio();
+      this.#showProblem(bytes ? NOT_UTF8 : INVALID_HEX);
     }
-    button.disabled = false;
-    requestRefresh();
-  };
-  const actions = h("div.actions", {}, closeButton("Cancel"), button);
-  show(title, h("form.stack", { onsubmit }, fields, errors, actions));
+  }
+
+  #checkRadio() {
+    for (const radio of this.#radios) radio.checked = radio.value === this.#format;
+  }
+
+  #showSize() {
+    const bytes = this.#parse();
+    if (!bytes) return this.#showProblem(INVALID_HEX);
+    const text = this.#format === "Text" ? decodeText(bytes) : "";
+    const invisible = countInvisible(text, "\t\n\r");
+    patch(
+      this.#size,
+      count(bytes.length, "byte"),
+      text.includes("\r\n") && ", with CRLF line endings",
+      invisible > 0 && `, with ${count(invisible, "invisible character")}`,
+    );
+  }
+
+  #showProblem(message) {
+    patch(this.#size, h("span.problem", {}, sentence(message)));
+  }
 }
-
-const field = (label, input) => h("label", {}, label, input);
-
-const encodeText = (text) => new TextEncoder().encode(text);
-
-function edit(path, bytes, seen) {
-  const text = format.decodeText(bytes);
-  // A text area would silently change carriage returns.
-  const isText = text !== null && !text.includes("\r");
-  const input = h("textarea.mono", { rows: 12, spellcheck: "false" });
-  input.value = isText ? text : format.toHex(bytes);
-  const label = `Data of version ${seen.version}${isText ? "" : ", in hexadecimal"}`;
-  showForm(`Edit ${path}`, field(label, input), "Save", () => {
-    const data = format.toBase64(isText ? encodeText(input.value) : format.fromHex(input.value));
-    return post("write", { op: "set", path, data, ...seen });
-  });
-}
-
-function create(parent) {
-  const [name, data] = [h("input.mono", { required: "" }), h("textarea.mono", { rows: 6 })];
-  const hint = h("p.muted", {}, "The node is persistent, with the open ACL world:anyone:cdrwa.");
-  const fields = [field("Name", name), field("Data", data), hint];
-  showForm(`Add a child to ${parent}`, fields, "Create", () => {
-    const path = format.childPath(parent, name.value);
-    return post("write", { op: "create", path, data: format.toBase64(encodeText(data.value)) });
-  });
-}
-
-function remove(path, seen) {
-  const warning = h("p", {}, `This deletes the node if it is still at version ${seen.version}.`);
-  showForm(`Delete ${path}`, warning, "Delete", async () => {
-    await post("write", { op: "delete", path, ...seen });
-    location.assign(link("tree", { path: format.parentPath(path) }));
-  });
-}
-
-/** Returns the buttons that change a node. They apply only to the version that the user saw. */
-export function writeButtons(path, bytes, seen) {
-  return h(
-    "div.actions",
-    {},
-    bytes && h("button", { id: "edit", onclick: () => edit(path, bytes, seen) }, "Edit data"),
-    h("button", { id: "create", onclick: () => create(path) }, "Add child"),
-    path !== "/" && h("button", { id: "delete", onclick: () => remove(path, seen) }, "Delete"),
-  );
-}
-
-export function demoButton(label, action) {
-  const onclick = async () => {
-    try {
-      await post("demo", action);
-    } catch (error) {
-      show(`${label} failed`, h("p", {}, describe(error)), closeButton("Close"));
-    }
-    requestRefresh();
-  };
-  const attributes = { onclick, "data-action": action.action, "data-member": action.member };
-  return h("button", { ...attributes, "data-item": "" }, label);
-}
-
-export const expireButton = (session) =>
-  demoButton("Expire session", { action: "expire", session });

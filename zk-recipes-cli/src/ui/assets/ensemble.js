@@ -2,9 +2,10 @@
 
 import { get } from "./api.js";
 import { chart, swatch } from "./chart.js";
-import { badge, card, h, notice, table } from "./dom.js";
-import { demoButton, expireButton } from "./editor.js";
+import { demoButton, expireButton } from "./demo.js";
+import { h } from "./dom.js";
 import { count, number } from "./format.js";
+import { badge, card, notice, row, table } from "./widgets.js";
 
 const HEADINGS = [
   "Server", "Role", "Zxid", "Lag", "Requests/s", "Latency", "Outstanding", "Connections", "Watches",
@@ -14,10 +15,12 @@ const MISSING_WITHOUT = { srvr: "the zxid and lag", mntr: "the watch count" };
 
 export const load = () => get("ensemble");
 
-export function render({ servers, history }, _, status) {
+export function render(report, { status, placeholder }) {
+  if (!report) return placeholder;
+  const { servers, history } = report;
   const names = servers.map(({ server }) => server);
   const serving = servers.filter(({ role }) => role && role !== "not-serving").length;
-  const rows = servers.map((server, member) => row(server, member, status));
+  const rows = servers.map((server, member) => serverRow(server, member, status));
   const roundTrips = (one) => [one.read_ms, one.sync_ms];
   return h(
     "div.stack",
@@ -45,9 +48,10 @@ function roleBadge({ role, error }) {
   return badge(role ?? "unknown", role === "leader" || role === "standalone" ? "good" : "plain");
 }
 
-function row(server, member, status) {
+function serverRow(server, member, status) {
   const [label, action] = server.error ? ["Restart", "restart"] : ["Kill", "kill"];
-  return [
+  return row(
+    server.server,
     [swatch(member), h("span.mono", {}, server.server)],
     roleBadge(server),
     h("span.mono", {}, server.zxid ?? "–"),
@@ -56,7 +60,7 @@ function row(server, member, status) {
     server.latency_ms === null ? "–" : `${number(server.latency_ms, 2)} ms`,
     ...[server.outstanding, server.connections, server.watches, server.nodes].map((n) => number(n)),
     status.demo && demoButton(label, { action, member }),
-  ];
+  );
 }
 
 function problems({ server, error, refused_words: words }) {
@@ -71,13 +75,15 @@ function problems({ server, error, refused_words: words }) {
 }
 
 function applications(apps) {
-  const cells = ({ name, session, server, last_error: error }) => [
-    name,
-    h("span.mono", {}, session ?? "–"),
-    h("span.mono", {}, server ?? "disconnected"),
-    h("span.muted", {}, error ?? "–"),
-    session && expireButton(session),
-  ];
-  const headings = ["Application", "Session", "Server", "Last error", ""];
-  return card("Demo applications", null, h("div.wide", {}, table(headings, apps.map(cells))));
+  const appRow = ({ name, session, server, recent_error: error }) =>
+    row(
+      name,
+      name,
+      h("span.mono", {}, session ?? "–"),
+      h("span.mono", {}, server ?? "disconnected"),
+      h("span.muted.error", {}, error ?? "–"),
+      session && expireButton(session),
+    );
+  const headings = ["Application", "Session", "Server", "Last error (past 10 s)", ""];
+  return card("Demo applications", null, h("div.wide", {}, table(headings, apps.map(appRow))));
 }

@@ -1,4 +1,4 @@
-// Formatting of untrusted text, numbers and bytes.
+// Formatting of untrusted text, numbers and times.
 
 const INVISIBLE = /[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu;
 
@@ -7,6 +7,14 @@ export function visible(text, keep = "") {
   const escape = (char) => `\\u{${char.codePointAt(0).toString(16)}}`;
   return text.replace(INVISIBLE, (char) => (keep.includes(char) ? char : escape(char)));
 }
+
+/** Counts the characters that `visible` escapes, other than those in `keep`. */
+export function countInvisible(text, keep) {
+  return (text.match(INVISIBLE) ?? []).filter((char) => !keep.includes(char)).length;
+}
+
+/** Turns an error message into a sentence. The name of the command stays in lowercase. */
+export const sentence = (message) => `${message.replace(/^(?!zk )./, (c) => c.toUpperCase())}.`;
 
 export function number(value, digits = 0) {
   return value?.toLocaleString("en-US", { maximumFractionDigits: digits }) ?? "–";
@@ -22,64 +30,13 @@ export function duration(ms) {
   return minutes > 0 ? `${minutes} min ${seconds % 60} s` : `${seconds} s`;
 }
 
-export const parentPath = (path) => path.slice(0, path.lastIndexOf("/")) || "/";
-
-export const childPath = (path, name) => `${path === "/" ? "" : path}/${name}`;
-
-export const fromBase64 = (text) => Uint8Array.from(atob(text), (char) => char.charCodeAt(0));
-
-export const toBase64 = (bytes) => btoa(Array.from(bytes, (b) => String.fromCharCode(b)).join(""));
-
-export const toHex = (bytes) => Array.from(bytes, (b) => b.toString(16).padStart(2, "0")).join(" ");
-
-export function fromHex(text) {
-  const digits = text.replace(/\s/g, "");
-  if (/[^0-9a-f]/i.test(digits) || digits.length % 2 !== 0) {
-    throw new Error("the data must consist of pairs of hexadecimal digits");
-  }
-  return Uint8Array.from(digits.match(/../g) ?? [], (pair) => parseInt(pair, 16));
-}
-
-/** Returns `null` if `bytes` is not UTF-8. */
-export function decodeText(bytes) {
-  try {
-    return new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytes);
-  } catch {
-    return null;
-  }
-}
-
-/** Indents JSON token by token, because parsing would round 64-bit numbers. `null` if invalid. */
-export function indentJson(text) {
-  try {
-    JSON.parse(text);
-  } catch {
-    return null;
-  }
-  const MAX_INDENT = 32;
-  let depth = 0;
-  const newline = () => `\n${"  ".repeat(Math.min(depth, MAX_INDENT))}`;
-  return text.replace(/"(?:[^"\\]|\\.)*"|\{\s*\}|\[\s*\]|[{}[\],:]|\s+/g, (token) => {
-    if (token === "{" || token === "[") {
-      depth += 1;
-      return token + newline();
-    }
-    if (token === "}" || token === "]") {
-      depth -= 1;
-      return newline() + token;
-    }
-    if (token === ",") return token + newline();
-    return token === ":" ? ": " : token.trim();
-  });
-}
-
-export function hexDump(bytes) {
-  const printable = (byte) => (byte >= 32 && byte < 127 ? String.fromCharCode(byte) : ".");
-  const lines = [];
-  for (let offset = 0; offset < bytes.length; offset += 16) {
-    const row = bytes.subarray(offset, offset + 16);
-    const address = offset.toString(16).padStart(8, "0");
-    lines.push(`${address}  ${toHex(row).padEnd(47)}  ${Array.from(row, printable).join("")}`);
-  }
-  return lines.join("\n");
+export function scanSummary(scan) {
+  const { nodes, previous_nodes: total, denied, too_large: tooLarge } = scan;
+  return [
+    scan.is_finished
+      ? `Scanned ${count(nodes, "node")}.`
+      : `Scanned ${count(nodes, "node")} ${total ? `of about ${number(total)}` : "so far"}.`,
+    denied > 0 ? ` Skipped ${count(denied, "unreadable path")} (NoAuth).` : "",
+    tooLarge > 0 ? ` Skipped ${count(tooLarge, "path")} because of size limits.` : "",
+  ].join("");
 }

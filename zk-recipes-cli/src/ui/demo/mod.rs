@@ -57,7 +57,7 @@ impl Demo {
                 "name": app.name,
                 "session": health.state.session_id().map(|session| session.to_string()),
                 "server": health.server.map(|server| server.to_string()),
-                "last_error": *app.last_error.borrow(),
+                "recent_error": app.recent_error(),
             })
         });
         json!({ "apps": apps.collect::<Value>() })

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use zk_client::{Acl, Client, Id, Perms};
 use zk_recipes::discovery::{ServiceDiscovery, ServiceInstance};
 use zk_recipes::locks::{InterProcessReadWriteLock, InterProcessSemaphoreV2};
@@ -15,9 +15,12 @@ use zk_recipes::{
 };
 
 use crate::failure::Failure;
+use crate::ui::error::describe;
 
 const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
 const RESTART_DELAY: Duration = Duration::from_secs(1);
+/// How long an error is shown. Success cannot clear it, because some jobs never finish.
+const ERROR_LIFETIME: Duration = Duration::from_secs(10);
 const MAX_QUEUE_ITEMS: u32 = 40;
 const MAX_DEAD_LETTERS: u32 = 12;
 const QUEUE: &str = "/queues/emails";
@@ -27,7 +30,24 @@ const DEAD_LETTERS: &str = "/queues/emails-dead-letters";
 pub(super) struct App {
     pub(super) name: String,
     pub(super) client: Client,
-    pub(super) last_error: watch::Sender<Option<String>>,
+    last_error: watch::Sender<Option<(Instant, String)>>,
+}
+
+impl App {
+    pub(super) fn recent_error(&self) -> Option<String> {
+        let (time, message) = self.last_error.borrow().clone()?;
+        (time.elapsed() < ERROR_LIFETIME).then_some(message)
+    }
+
+    fn record(&self, error: &Error) {
+        let mut message = error
+            .client_error()
+            .map_or_else(|| error.to_string(), describe);
+        // The rest is advice for the application's author.
+        message.truncate(message.find("; ").unwrap_or(message.len()));
+        self.last_error
+            .send_replace(Some((Instant::now(), message)));
+    }
 }
 
 /// The running applications, which stop on drop.
@@ -88,7 +108,7 @@ impl Workload {
         self.tasks.spawn(async move {
             loop {
                 if let Err(error) = job(app.client.clone()).await {
-                    app.last_error.send_replace(Some(error.to_string()));
+                    app.record(&error);
                 }
                 sleep(RESTART_DELAY).await;
             }

@@ -3,13 +3,16 @@
 use serde_json::{Value, json};
 use testkit::curator::{Curator, Queue, Recipe};
 use testkit::options::Options;
-use testkit::wait::WAIT_TIMEOUT;
+use testkit::proxy::{Proxy, RequestFate};
+use testkit::wait::{WAIT_TIMEOUT, wait_until};
+use zk_client::OpCode;
 use zk_recipes::DistributedQueue;
 use zk_recipes::barriers::DistributedDoubleBarrier;
 use zk_recipes::discovery::{ServiceDiscovery, ServiceInstance};
 use zk_server_lite::ZkServer;
 
 use super::{Console, http};
+use crate::participants::{CURATOR_PREFIX, create_contender};
 use crate::support::{Fixture, Process, zk};
 
 /// Returns the path and kind of each recipe in a report.
@@ -30,7 +33,15 @@ fn requests_need_token_loopback_host_and_same_origin() {
     };
     let bearer = format!("Bearer {}", console.token);
     for route in [
-        "status", "recipes", "ensemble", "node", "children", "search", "write", "demo",
+        "status",
+        "recipes",
+        "ensemble",
+        "node",
+        "contender",
+        "children",
+        "search",
+        "write",
+        "demo",
     ] {
         assert_eq!(status(&format!("api/{route}"), &[]), 401, "{route}");
     }
@@ -80,11 +91,75 @@ fn writes_apply_only_to_the_version_that_was_read() {
     assert_eq!(change("set", -1), 422);
     assert_eq!(change("set", 0), 204);
     assert_eq!(fixture.zk_ok(&["get", "/a"]), "ok");
-    assert_eq!([change("set", 0), change("delete", 0)], [409, 409]);
+    assert_eq!([change("set", 0), change("delete", 0)], [412, 412]);
     assert_eq!(change("delete", 1), 204);
     // The new node is at version 0 again.
     assert_eq!(write(&create), 204);
-    assert_eq!([change("set", 0), change("delete", 0)], [409, 409]);
+    assert_eq!([change("set", 0), change("delete", 0)], [412, 412]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failed_write_says_whether_it_may_have_taken_effect() {
+    let fixture = Fixture::start();
+    fixture.zk_ok(&["create", "/a"]);
+    let proxy = Proxy::start(fixture.addr);
+    let command = zk(proxy.addr(), &["ui", "--port", "0", "--allow-writes"]);
+    let console = Console::attach(Process::spawn(command));
+    let czxid = &console.get("node?path=/a")["stat"]["cZxid"];
+    let set = json!({ "op": "set", "path": "/a", "data": "b2s=", "version": 0, "czxid": czxid });
+    let lost = "/a: the connection to ZooKeeper was lost";
+    let changed = "/a: the node has changed since you opened it (BadVersion)";
+    for (fault, error, is_unknown, data) in [
+        (Some(OpCode::EXISTS), lost, false, ""),
+        (Some(OpCode::SET_DATA), lost, true, "ok"),
+        (None, changed, false, "ok"),
+    ] {
+        if let Some(op) = fault {
+            proxy.disconnect_at_request(op, 1, RequestFate::Delivered);
+        }
+        let (_, reply) = console.request("POST", "write", &set);
+        let expected = json!({ "error": error, "is_outcome_unknown": is_unknown });
+        assert_eq!(reply, expected);
+        wait_until("the console has reconnected", || {
+            console.request("GET", "node?path=/a", &Value::Null).0 == 200
+        });
+        assert_eq!(fixture.zk_ok(&["get", "/a"]), data);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn silent_server_is_reported_before_the_client_gives_up_on_it() {
+    let fixture = Fixture::start();
+    let proxy = Proxy::start(fixture.addr);
+    let console = Console::attach(Process::spawn(zk(proxy.addr(), &["ui", "--port", "0"])));
+    proxy.blackhole(true);
+    console.wait_for("status", |status| status["state"] == "unresponsive");
+    proxy.heal();
+    console.wait_for("status", |status| status["state"] == "connected");
+    assert_eq!(proxy.accepted(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn contender_is_named_and_revealed_among_its_siblings() {
+    let fixture = Fixture::start();
+    let client = fixture.client().await;
+    let (prefix, mut names) = (format!("/a/{CURATOR_PREFIX}lock-"), Vec::new());
+    for index in 0..60 {
+        names.push(create_contender(&client, &prefix, &format!("worker-{index}")).await);
+    }
+    let console = Console::start(&fixture, &[]);
+    for (index, holds, page) in [(0, true, 0), (49, false, 0), (50, false, 1)] {
+        let (name, label) = (&names[index], format!("worker-{index}"));
+        assert_eq!(
+            console.get(&format!("contender?path=/a/{name}")),
+            json!({ "kind": "mutex", "recipe": "/a", "label": label, "holds": holds })
+        );
+        let listing = console.get(&format!("children?path=/a&reveal={name}"));
+        assert_eq!(listing["page"], page);
+    }
+    assert_eq!(console.get("contender?path=/a"), Value::Null);
+    let report = console.wait_for("recipes", Value::is_object);
+    assert_eq!(report["recipes"][0]["rows"][59]["label"], "worker-59");
 }
 
 #[test]

@@ -220,8 +220,10 @@ async fn holders_match_those_of_kazoo_and_curator() {
     };
     assert_eq!(figures("/queue"), json!([[2, null]]));
     assert_eq!(figures("/work"), json!([[2, 1]]));
-    // Neither auxiliary nodes nor the party and the barrier pass for another recipe.
-    assert_eq!(elements(&report["recipes"]).count(), 13, "{report}");
+    let barrier = at("/barrier").map(|it| json!([it["count"], it["is_open"]]));
+    assert_eq!(barrier.collect::<Value>(), json!([[1, false]]));
+    // Neither auxiliary nodes nor the party pass for another recipe.
+    assert_eq!(elements(&report["recipes"]).count(), 14, "{report}");
     assert_eq!(report["deadlocks"], json!([]));
     assert_eq!(elements(&report["uncertain_cycles"]).count(), 1);
     let text = fixture.run_ok("explain /e1");

@@ -14,7 +14,9 @@ use crate::support::Process;
 
 /// The key under which WebDriver returns an element's id.
 const ELEMENT_KEY: &str = "element-6066-11e4-a52e-4f735466cecf";
+pub(super) const BACKSPACE: &str = "\u{e003}";
 pub(super) const ENTER: &str = "\u{e007}";
+pub(super) const ESCAPE: &str = "\u{e00c}";
 
 /// A browser, which exits on drop.
 pub(super) struct Browser {
@@ -77,6 +79,18 @@ impl Browser {
         self.command("url", &json!({ "url": url }));
     }
 
+    pub(super) fn reload(&self) {
+        self.command("refresh", &json!({}));
+    }
+
+    /// Sets the size of the page, which may be smaller than Chromium's smallest window.
+    pub(super) fn resize(&self, width: u32, height: u32) {
+        let params =
+            json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
+        let command = json!({ "cmd": "Emulation.setDeviceMetricsOverride", "params": params });
+        self.command("goog/cdp/execute", &command);
+    }
+
     /// Evaluates a JavaScript expression, in which `all(selector)` returns the matching elements.
     #[track_caller]
     pub(super) fn eval(&self, expression: &str) -> Value {
@@ -108,25 +122,43 @@ impl Browser {
         ));
     }
 
-    /// Waits for an element and returns its route.
+    /// Waits until an element that matches is in view, and nothing covers its center.
     #[track_caller]
-    fn element(&self, selector: &str) -> String {
-        let first = format!("all({})[0]", json!(selector));
-        self.wait_for(&first);
-        let element = self.eval(&first);
+    pub(super) fn wait_for_visible(&self, selector: &str) {
+        self.wait_for(&format!(
+            "all({}).some((e) => {{
+                const {{ x, y, width, height }} = e.getBoundingClientRect();
+                return e.contains(document.elementFromPoint(x + width / 2, y + height / 2));
+            }})",
+            json!(selector)
+        ));
+    }
+
+    /// Waits until `expression` is an element, and sends `command` to it.
+    #[track_caller]
+    fn act_on(&self, expression: &str, command: &str, body: &Value) {
+        self.wait_for(expression);
+        let element = self.eval(expression);
         let id = element[ELEMENT_KEY].as_str().expect("the element exists");
-        format!("element/{id}")
+        self.command(&format!("element/{id}/{command}"), body);
     }
 
     #[track_caller]
     pub(super) fn click(&self, selector: &str) {
-        self.command(&format!("{}/click", self.element(selector)), &json!({}));
+        self.act_on(&first(selector), "click", &json!({}));
+    }
+
+    /// Clicks the button whose label starts with `label`.
+    #[track_caller]
+    pub(super) fn click_button(&self, label: &str) {
+        let label = json!(label);
+        let button = format!("all('button').find((e) => e.textContent.startsWith({label}))");
+        self.act_on(&button, "click", &json!({}));
     }
 
     #[track_caller]
     pub(super) fn type_into(&self, selector: &str, text: &str) {
-        let route = format!("{}/value", self.element(selector));
-        self.command(&route, &json!({ "text": text }));
+        self.act_on(&first(selector), "value", &json!({ "text": text }));
     }
 
     /// Presses a key in the focused element.
@@ -135,6 +167,10 @@ impl Browser {
         let keyboard = json!({ "type": "key", "id": "keyboard", "actions": actions });
         self.command("actions", &json!({ "actions": [keyboard] }));
     }
+}
+
+fn first(selector: &str) -> String {
+    format!("all({})[0]", json!(selector))
 }
 
 impl Drop for Browser {

@@ -1,17 +1,67 @@
 //! Tests of the console in headless Chromium.
 
+mod claims;
+mod edits;
+mod layout;
+
 use serde_json::json;
 use testkit::options::Options;
+use testkit::proxy::Proxy;
 use zk_client::{Client, CreateMode};
 
 use super::Console;
 use super::webdriver::{Browser, ENTER};
-use crate::support::Fixture;
+use crate::support::{Fixture, Process, zk};
 
 fn sign_in(browser: &Browser, console: &Console) {
     browser.open(&format!("{}#token={}", console.base, console.token));
     browser.wait_for_text("#connection", "Connected");
     assert_eq!(browser.eval("location.hash"), "#/recipes");
+}
+
+/// A browser that is signed in to a console, which may write and connects through a proxy.
+struct Scene {
+    browser: Browser,
+    console: Console,
+    proxy: Proxy,
+    /// Another client, which bypasses the proxy.
+    client: Client,
+    fixture: Fixture,
+}
+
+impl Scene {
+    async fn start() -> Self {
+        let fixture = Fixture::start();
+        let proxy = Proxy::start(fixture.addr);
+        let command = zk(proxy.addr(), &["ui", "--port", "0", "--allow-writes"]);
+        let (console, browser) = (Console::attach(Process::spawn(command)), Browser::start());
+        sign_in(&browser, &console);
+        Self {
+            browser,
+            console,
+            proxy,
+            client: fixture.client().await,
+            fixture,
+        }
+    }
+
+    /// Shows the node at `path` next to its siblings.
+    #[track_caller]
+    fn open_node(&self, path: &str) {
+        let base = &self.console.base;
+        (self.browser).open(&format!("{base}#/tree?path={path}&list=parent"));
+        (self.browser).wait_for_text(&format!("#node[data-key='{path}']"), "Stat");
+    }
+
+    /// Creates `parent`, with children named `n000` and so on.
+    async fn create_children(&self, parent: &str, count: usize) {
+        let mut multi = self.client.multi();
+        multi.create(parent, "");
+        for index in 0..count {
+            multi.create(format!("{parent}/n{index:03}"), "");
+        }
+        multi.commit().await.expect("the nodes are new");
+    }
 }
 
 #[test]
@@ -64,7 +114,7 @@ fn demo_follows_session_expiry_leader_kill_and_quorum_loss() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Chromium and chromedriver"]
-async fn hostile_names_are_inert_and_edits_detect_conflicts() {
+async fn hostile_names_and_data_are_inert() {
     const MARKUP: &str = "<img src=x onerror=\"window.hacked=1\">";
     const PARENT: &str = "/a&path=b#c?%2F+'";
     let fixture = Fixture::with_options(Options::default().set("4lw.commands.whitelist", "srvr"));
@@ -86,6 +136,8 @@ async fn hostile_names_are_inert_and_edits_detect_conflicts() {
     browser.wait_for_text("h3", MARKUP);
     assert_inert();
     browser.click(".owner");
+    browser.wait_for_text("pre", "</pre><img src=x");
+    browser.click("#node [data-key=Text]");
     browser.wait_for_text("pre", &format!("</pre>{MARKUP}\\u{{1b}}"));
     assert_inert();
     let injection = "(() => { try { document.body.innerHTML = '<b>' } catch { return 1 } })()";
@@ -99,23 +151,18 @@ async fn hostile_names_are_inert_and_edits_detect_conflicts() {
         browser.press(key);
     }
     browser.wait_for_text("pre", "\"id\": 9007199254740993");
-    browser.eval("location.reload()");
+    browser.reload();
     browser.click("#node .chips a:last-child");
     browser.wait_for_text("pre", "00000000  7b 22 69 64");
 
     browser.click("#edit");
-    browser.type_into("textarea", "!");
-    client.set_data(&disguised, "theirs").await.unwrap();
+    browser.type_into("textarea", " 21");
+    client.set_data(&disguised, MARKUP).await.unwrap();
     browser.click("dialog .primary");
-    browser.wait_for_text("dialog", "BadVersion");
-    browser.click("dialog [type=button]");
-    browser.wait_for_text("pre", "theirs");
-    browser.click("#edit");
-    browser.type_into("textarea", " and ours");
-    browser.click("dialog .primary");
-    browser.wait_for_text("pre", "theirs and ours");
-    let node = client.get_data(&disguised).await.unwrap();
-    assert_eq!(node.data, "theirs and ours");
+    browser.click_button("Save anyway");
+    browser.wait_for_text("dialog pre", MARKUP);
+    assert_inert();
+    browser.click("#cancel");
 
     browser.type_into("[name=search]", &format!("onerror{ENTER}"));
     browser.wait_for_text("h3", "1 result");
@@ -149,7 +196,7 @@ async fn node_with_100000_children_is_paged_filtered_and_not_watched() {
     browser.click("[rel=next]");
     browser.wait_for_text(".list", "n00050");
     browser.type_into("#filter", "n99999");
-    browser.wait_for("all('.list')[0].textContent === 'n99999'");
+    browser.wait_for("all('.list')[0]?.textContent === 'n99999'");
     let metrics = fixture.zk_ok(&["4lw", "mntr"]);
     assert!(metrics.contains("zk_watch_count\t0\n"), "{metrics}");
 }

@@ -1,0 +1,132 @@
+// The card of each kind of recipe.
+
+import { h } from "./dom.js";
+import { duration, number, sentence } from "./format.js";
+import { link, nodeLink } from "./route.js";
+import { badge, card, note, pathLink, row, table } from "./widgets.js";
+
+/** For each kind of recipe, its group and the function that renders its body. */
+const KINDS = {
+  mutex: ["Locks", contenders],
+  "read-write lock": ["Locks", contenders],
+  "kazoo lock": ["Locks", contenders],
+  crowded: ["Locks", () => note("It is too large to be read here; use zk explain.")],
+  busy: ["Locks", () => note("Its participants leave faster than they can be read.")],
+  "leader latch": ["Elections", contenders],
+  semaphore: ["Semaphores", contenders],
+  "kazoo semaphore": ["Semaphores", contenders],
+  barrier: ["Barriers", (gate) => note(gate.is_set ? "Set: clients wait." : "Not set.")],
+  "double barrier": ["Barriers", barrier],
+  queue: ["Queues", queue],
+  "scheduled job": ["Jobs", summary],
+  "partitioned group": ["Partitions", summary],
+  service: ["Services", service],
+  unreadable: ["Other", (recipe) => note(sentence(recipe.error))],
+  idle: ["Other", () => note("No holders or waiters.")],
+};
+/** The colors of the states of rows. The others are problems. */
+const TONES = {
+  holds: "good",
+  leader: "good",
+  entered: "good",
+  enabled: "good",
+  succeeded: "good",
+  live: "good",
+  waits: "plain",
+  standby: "plain",
+  running: "plain",
+  failed: "bad",
+};
+
+export const GROUPS = [...new Set(Object.values(KINDS).map(([group]) => group))];
+
+export const groupOf = (recipe) => KINDS[recipe.kind][0];
+
+/** Returns the word for the state of `member`, which is one of the rows of `recipe`. */
+export function stateOf(member, { kind, is_open: isOpen }) {
+  if (kind === "double barrier") return isOpen === null ? "arrived" : isOpen ? "entered" : "waits";
+  if (kind === "leader latch") return member.holds ? "leader" : "standby";
+  return member.state ?? (member.holds ? "holds" : "waits");
+}
+
+/** Returns the card of `recipe`, with only the given `rows`. */
+export function recipeCard(recipe, rows, isDeadlocked) {
+  const { path, kind, count: total = 0 } = recipe;
+  const element = card(
+    pathLink(path),
+    [isDeadlocked && badge("deadlock", "bad"), h("span.muted", {}, kind)],
+    h("div.rows", {}, KINDS[kind][1]({ ...recipe, rows })),
+    total > rows.length && note(`${number(total - rows.length)} not shown`),
+  );
+  element.dataset.path = path;
+  element.dataset.key = path;
+  return element;
+}
+
+function stateBadge(member, recipe) {
+  const state = stateOf(member, recipe);
+  return member.ambiguity ? badge(`${state}?`, "warn") : badge(state, TONES[state] ?? "warn");
+}
+
+function members(recipe) {
+  const memberRow = (member) => {
+    const { path, label, session } = member;
+    return row(
+      path,
+      stateBadge(member, recipe),
+      h("a.owner", { href: nodeLink(path) }, label || "(no data)"),
+      h("span.mono.muted", { title: "Session" }, session === "0x0" ? "no session" : session),
+      h("span", { title: "Age of the node" }, duration(member.age_ms)),
+    );
+  };
+  return table([], recipe.rows.map(memberRow));
+}
+
+function contenders(recipe) {
+  const caveat = (member) =>
+    note(`${member.label || member.session} ${stateOf(member, recipe)} ${member.ambiguity}.`);
+  return [members(recipe), recipe.rows.filter((member) => member.ambiguity).map(caveat)];
+}
+
+function barrier(recipe) {
+  const { count: total, is_open: isOpen } = recipe;
+  const arrived = `${number(total)} arrived`;
+  return [
+    members(recipe),
+    isOpen === null
+      ? note(`${arrived}. The round may be over: ready exists, but no member has entered.`)
+      : note(`${isOpen ? "Open" : "Closed"}, ${arrived}.`),
+  ];
+}
+
+function service(recipe) {
+  return recipe.count === 0 ? note("No instances.") : members(recipe);
+}
+
+function summary(recipe) {
+  const { warnings, facts, rows } = recipe;
+  const warning = (text) => badge(text, "warn");
+  const fact = ([name, value]) => [h("dt", {}, name), h("dd", {}, value)];
+  const entry = (one) => row(one.label, stateBadge(one, recipe), one.label, one.detail);
+  return h(
+    "div.summary",
+    {},
+    warnings.length > 0 && h("p", {}, warnings.map(warning)),
+    h("dl", {}, facts.map(fact)),
+    table([], rows.map(entry)),
+  );
+}
+
+function queue(recipe) {
+  const { depth, claimed, dead_letters: dead = null, dead_letter_path: path } = recipe;
+  const figure = (value, label) => h("div", {}, h("b", {}, number(value)), label);
+  return h(
+    "div.figures",
+    {},
+    figure(depth, recipe.is_exact ? "queued" : "queued, at most"),
+    figure(claimed, "claimed"),
+    dead > 0
+      ? h("a.dead", { href: link("tree", { path }) }, figure(dead, "dead letters"))
+      : figure(dead, "dead letters"),
+  );
+}

@@ -1,0 +1,148 @@
+// The dialog of a write. Each one has its own elements, so a late reply cannot reach another.
+
+import { post } from "./api.js";
+import { h } from "./dom.js";
+import { announce, describeFailure, dismissSuccesses } from "./outcomes.js";
+import { requestRefresh, selectedPath } from "./route.js";
+import { button, notice } from "./widgets.js";
+
+/** The status of a write to a node that is no longer the one that the user saw. */
+const NODE_CHANGED = 412;
+const PENDING = "Waiting for the reply. Closing the dialog does not cancel the change.";
+
+/** The forms whose writes await a reply, which leaving the page would lose. */
+const pending = new Set();
+addEventListener("beforeunload", (event) => {
+  if (pending.size > 0) event.preventDefault();
+});
+
+export class Form {
+  #title;
+  /** The URL and the node of the page that opened the form. */
+  #url = location.href;
+  #path = selectedPath();
+  #dialog;
+  #fields;
+  #message = h("div.stack", { role: "alert", tabindex: -1 });
+  #cancel = button("Cancel", () => this.#dialog.close(), { id: "cancel" });
+  #submit;
+  /** What the page says once the dialog is closed, if a write is pending or may have applied. */
+  #caveat = null;
+  #notice = null;
+
+  /** Opens a form that stays open, with its input, until `finish` is called. */
+  constructor(title, fields, verb, submit) {
+    this.#title = title;
+    this.#fields = h("fieldset.stack", {}, fields);
+    this.#submit = h("button.primary", { type: "submit" }, verb);
+    const onsubmit = (event) => {
+      event.preventDefault();
+      this.#run(submit);
+    };
+    const actions = h("div.actions", {}, this.#cancel, this.#submit);
+    this.#dialog = h(
+      "dialog",
+      { "aria-label": title, onclose: () => this.#onClose() },
+      h("h3", {}, title),
+      h("form.stack", { onsubmit }, this.#fields, this.#message, actions),
+    );
+    dismissSuccesses();
+    this.#open();
+  }
+
+  /**
+   * Shows `content` with a button for each of the `choices`, which are pairs of label and action.
+   * They take the place of the submit button, unless `maySubmit` is set.
+   */
+  ask(content, choices, { maySubmit = false } = {}) {
+    const choice = ([label, action]) => button(label, () => this.#run(action));
+    const buttons = choices.length > 0 && h("div.choices", {}, choices.map(choice));
+    this.#showMessage(notice("warn", content, buttons));
+    this.#submit.disabled = !maySubmit;
+  }
+
+  /**
+   * Sends `write`, and shows its outcome. Success calls `finish` with `success` and `nextUrl`.
+   * If the node has changed, `onConflict` can `ask` what to do.
+   */
+  async send(write, { success, nextUrl, onConflict }) {
+    if (selectedPath() !== this.#path) {
+      throw new Error(`the page no longer shows ${this.#path}; go back to it, and try again`);
+    }
+    const earlierCaveat = this.#caveat;
+    this.#caveat = "Waiting for the reply.";
+    this.#setPending(true);
+    let failure = null;
+    try {
+      await post("write", write);
+    } catch (error) {
+      failure = error;
+    }
+    this.#setPending(false);
+    requestRefresh();
+    if (!failure) return this.finish(success, nextUrl);
+    const text = describeFailure(failure);
+    this.#caveat = failure.isOutcomeUnknown ? text : earlierCaveat;
+    this.#showMessage(notice("bad", text));
+    if (!this.#dialog.open) this.#announce("bad", text);
+    if (failure.status === NODE_CHANGED) await onConflict();
+  }
+
+  /** Closes the form with a notice. Goes to `nextUrl`, unless the user has moved on. */
+  finish(text, nextUrl) {
+    if (nextUrl && this.#dialog.open) location.assign(nextUrl);
+    this.#caveat = null;
+    this.#dialog.close();
+    this.#notice?.remove();
+    announce("good", text);
+  }
+
+  async #run(action) {
+    this.#message.replaceChildren();
+    this.#submit.disabled = false;
+    try {
+      await action();
+    } catch (error) {
+      this.#showMessage(notice("bad", describeFailure({ message: error.message })));
+    }
+  }
+
+  #setPending(isPending) {
+    if (isPending) {
+      pending.add(this);
+      this.#showMessage(notice("info", PENDING));
+    } else {
+      pending.delete(this);
+    }
+    this.#fields.disabled = isPending;
+    this.#submit.disabled = isPending;
+    this.#cancel.textContent = isPending ? "Close" : "Cancel";
+  }
+
+  #showMessage(element) {
+    this.#message.replaceChildren(element);
+    // This scrolls to the message, and keeps a repeated Enter from answering it.
+    this.#message.focus();
+  }
+
+  #open() {
+    this.#notice?.remove();
+    document.body.append(this.#dialog);
+    this.#dialog.showModal();
+  }
+
+  #onClose() {
+    this.#dialog.remove();
+    if (this.#caveat) this.#announce(pending.has(this) ? "info" : "bad", this.#caveat);
+  }
+
+  #announce(tone, text) {
+    const reopen = () => {
+      location.assign(this.#url);
+      this.#open();
+    };
+    this.#notice?.remove();
+    const content = [h("strong", {}, this.#title), " – ", text];
+    this.#notice = announce(tone, content, button("Reopen", reopen));
+  }
+}

@@ -1,0 +1,35 @@
+// Reading a node, and showing its data.
+
+import { get } from "./api.js";
+import { decodeText, fromBase64, hexDump, indentJson, isPlainText, jsonError } from "./bytes.js";
+import { h } from "./dom.js";
+import { count, visible } from "./format.js";
+import { note } from "./widgets.js";
+
+const MAX_HEX_BYTES = 64 * 1024;
+const FORMATTERS = {
+  JSON: indentJson,
+  Text: decodeText,
+  Hex: (bytes) => hexDump(bytes.subarray(0, MAX_HEX_BYTES)),
+};
+
+/** Returns a node's `path`, `bytes`, `stat` and `acl`. The parts that are denied are `null`. */
+export async function readNode(path) {
+  const { data, stat, acl } = await get("node", { path });
+  return { path, bytes: data === null ? null : fromBase64(data), stat, acl };
+}
+
+/** Returns the names of the formats in which `bytes` can be shown. */
+export function formatsOf(bytes) {
+  if (decodeText(bytes) === null) return ["Hex"];
+  return jsonError(bytes) ? ["Text", "Hex"] : ["JSON", "Text", "Hex"];
+}
+
+export function showData(bytes, format = isPlainText(bytes) ? "Text" : "Hex") {
+  if (bytes.length === 0) return note("This node has no data.");
+  const isCut = format === "Hex" && bytes.length > MAX_HEX_BYTES;
+  return [
+    h("pre", { tabindex: 0 }, new Text(visible(FORMATTERS[format](bytes), "\n\t"))),
+    isCut && note(`Showing the first ${count(MAX_HEX_BYTES, "byte")}.`),
+  ];
+}

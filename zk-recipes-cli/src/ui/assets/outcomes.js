@@ -1,0 +1,27 @@
+// The notices that show the outcome of a write outside its dialog. None disappears by itself.
+
+import { h } from "./dom.js";
+import { sentence } from "./format.js";
+import { button, notice } from "./widgets.js";
+
+const outcomes = document.getElementById("outcomes");
+
+/** Adds a notice, and returns it. */
+export function announce(tone, content, ...buttons) {
+  const dismiss = button("Dismiss", () => element.remove());
+  const element = notice(tone, h("span", {}, content), buttons, dismiss);
+  outcomes.append(element);
+  return element;
+}
+
+export function dismissSuccesses() {
+  for (const element of outcomes.querySelectorAll(".notice.good")) element.remove();
+}
+
+/** Says why a write failed, and whether it took effect. */
+export function describeFailure(error) {
+  const effect = error.isOutcomeUnknown
+    ? "The change may have taken effect; check before you repeat it."
+    : "Nothing was changed.";
+  return `${sentence(error.message)} ${effect}`;
+}

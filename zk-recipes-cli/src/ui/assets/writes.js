@@ -1,0 +1,154 @@
+// Creating, editing and deleting nodes. A write applies only to the version that the user saw.
+
+import { get } from "./api.js";
+import { areEqual, jsonError, toBase64 } from "./bytes.js";
+import { h } from "./dom.js";
+import { Editor } from "./editor.js";
+import { Form } from "./form.js";
+import { count } from "./format.js";
+import { readNode, showData } from "./node.js";
+import { childPath, parentPath } from "./path.js";
+import { link, nodeLink } from "./route.js";
+import { button } from "./widgets.js";
+
+const NO_SESSION = "0x0";
+
+const paragraph = (...content) => h("p", {}, content);
+
+const expect = ({ path, stat }) => ({ path, version: stat.dataVersion, czxid: stat.cZxid });
+
+/** Returns the buttons that change `node`, whose Stat must be readable. */
+export function writeButtons(node, prefersHex) {
+  return h(
+    "div.actions",
+    {},
+    node.bytes && button("Edit data", () => edit(node, prefersHex), { id: "edit" }),
+    button("Add child", () => create(node.path), { id: "create" }),
+    node.path !== "/" && button("Delete", () => remove(node), { id: "delete" }),
+  );
+}
+
+function create(parent) {
+  const name = h("input.mono", { name: "name", required: "", autocomplete: "off" });
+  const editor = new Editor(new Uint8Array());
+  const hint = h("p.muted", {}, "The node is persistent, with the open ACL world:anyone:cdrwa.");
+  const fields = [h("label", {}, "Name", name), editor.element, hint];
+  const form = new Form(`Add a child to ${parent}`, fields, "Create", () => {
+    const path = childPath(parent, name.value);
+    const write = { op: "create", path, data: toBase64(editor.bytes()) };
+    return form.send(write, { success: `Created ${path}.`, nextUrl: nodeLink(path) });
+  });
+}
+
+/** Edits `node`, which is replaced by a later version once the user has seen that one. */
+function edit(node, prefersHex) {
+  const { path } = node;
+  const editor = new Editor(node.bytes, prefersHex);
+  const form = new Form(`Edit ${path}`, editor.element, "Save", save);
+  editor.focus();
+
+  function save() {
+    const bytes = editor.bytes();
+    if (areEqual(bytes, node.bytes)) {
+      return form.finish(`You made no change to ${path}, so nothing was written.`);
+    }
+    const problem = !jsonError(node.bytes) && jsonError(bytes);
+    if (!problem) return send();
+    const warning = paragraph(`The node holds valid JSON, but your input is not: ${problem}`);
+    return form.ask(warning, [["Save anyway", send]], { maySubmit: true });
+  }
+
+  function send() {
+    const bytes = editor.bytes();
+    const success = `Saved ${count(bytes.length, "byte")} to ${path}.`;
+    const write = { op: "set", data: toBase64(bytes), ...expect(node) };
+    return form.send(write, { success, onConflict });
+  }
+
+  async function onConflict() {
+    const current = await readAgain(path);
+    const overwrite = () => {
+      node = current;
+      return save();
+    };
+    const reload = () => {
+      node = current;
+      editor.load(current.bytes);
+      editor.focus();
+    };
+    form.ask(describeConflict(node, current), [
+      ["Overwrite it with my input", overwrite],
+      ["Discard my input and reload", reload],
+    ]);
+  }
+}
+
+function remove(node) {
+  const { path } = node;
+  const hint = paragraph("This cannot be undone. It fails if another client changes the node.");
+  const form = new Form(`Delete ${path}`, hint, "Delete", () => send(node));
+  if (node.stat.ephemeralOwner !== NO_SESSION) confirm(node);
+
+  async function confirm(seen, conflict) {
+    const isOwned = seen.stat.ephemeralOwner !== NO_SESSION;
+    if (isOwned) form.ask([conflict, paragraph("Looking up the node’s owner…")], []);
+    const owner = isOwned && paragraph(await describeOwner(seen));
+    form.ask([conflict, owner], [["Delete anyway", () => send(seen)]]);
+  }
+
+  function send(seen) {
+    return form.send(
+      { op: "delete", ...expect(seen) },
+      {
+        success: `Deleted ${path}.`,
+        nextUrl: link("tree", { path: parentPath(path) }),
+        onConflict: async () => {
+          const current = await readAgain(path);
+          await confirm(current, describeConflict(seen, current));
+        },
+      },
+    );
+  }
+}
+
+/** Reads the node at `path` after a conflict. */
+async function readAgain(path) {
+  const failure = `${path} has changed since you opened it, and cannot be read again`;
+  const current = await readNode(path).catch((error) => {
+    throw new Error(`${failure}: ${error.message}`);
+  });
+  if (!current.bytes) throw new Error(`${failure}: permission denied (NoAuth)`);
+  return current;
+}
+
+function describeConflict(seen, { bytes, stat }) {
+  const change = stat.cZxid === seen.stat.cZxid ? "has changed" : "was deleted and created again";
+  return [
+    paragraph(
+      `The node ${change} since you opened it, so this attempt had no effect. `,
+      `It is now at version ${stat.dataVersion}, with ${count(bytes.length, "byte")}:`,
+    ),
+    showData(bytes),
+  ];
+}
+
+/** Says whom deleting an ephemeral node affects. Its session is live, or the node would be gone. */
+async function describeOwner({ path, stat }) {
+  const session = `Session ${stat.ephemeralOwner}`;
+  const unknownUse = `${session} owns this node, and may hold a lock, lease or claim with it.`;
+  let contender;
+  try {
+    contender = await get("contender", { path });
+  } catch (error) {
+    return `${unknownUse} Its recipe could not be read: ${error.message}.`;
+  }
+  if (!contender) return unknownUse;
+  const { kind, recipe, label, holds } = contender;
+  const owner = label ? [h("strong", {}, label), ` (session ${stat.ephemeralOwner})`] : session;
+  const role = holds ? "holds" : "waits for, and may soon hold,";
+  return [
+    owner,
+    ` ${role} the ${kind} ${recipe} with this node. `,
+    "Deleting the node does not stop its owner, so two clients may then act as the holder.",
+  ];
+}

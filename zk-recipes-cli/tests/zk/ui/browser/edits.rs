@@ -1,0 +1,253 @@
+//! Tests that the dialogs change only what the user means to change, and show every outcome.
+
+use serde_json::json;
+use testkit::proxy::RequestFate;
+use testkit::wait::wait_until;
+use zk_client::OpCode;
+use zk_recipes::locks::InterProcessSemaphoreV2;
+
+use super::Scene;
+use crate::participants::{CURATOR_PREFIX, create_contender};
+use crate::ui::webdriver::{BACKSPACE, ENTER, ESCAPE};
+
+const SUBMIT: &str = "dialog .primary";
+
+impl Scene {
+    /// Creates a node, and opens its edit dialog.
+    async fn edit(&self, path: &str, data: &[u8]) {
+        let create = self.client.create(path, data.to_vec());
+        create.await.expect("the node is new");
+        self.open_node(path);
+        self.browser.click("#edit");
+    }
+
+    async fn data(&self, path: &str) -> Vec<u8> {
+        let node = self.client.get_data(path).await;
+        node.expect("the node exists").data.to_vec()
+    }
+
+    fn input(&self) -> serde_json::Value {
+        self.browser.eval("all('textarea')[0].value")
+    }
+
+    /// Submits the dialog, and waits until the proxy holds its request.
+    fn submit_and_stall(&self, op: OpCode) {
+        self.proxy.clear_requests();
+        self.proxy.stall_at_request(&[op]);
+        self.browser.click(SUBMIT);
+        wait_until("the write is sent", || self.proxy.request_count(op) == 1);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Chromium and chromedriver"]
+async fn binary_data_is_edited_and_created_in_hex() {
+    let scene = Scene::start().await;
+    let browser = &scene.browser;
+    scene.edit("/count", &5_i32.to_be_bytes()).await;
+    assert_eq!(scene.input(), "00 00 00 05");
+    browser.click("[value=Text]");
+    browser.wait_for_text("#size", "4 bytes, with 4 invisible characters");
+    browser.click("[value=Hex]");
+    browser.type_into("textarea", BACKSPACE);
+    browser.click(SUBMIT);
+    browser.wait_for_text("dialog .notice", "pairs of hexadecimal digits");
+    browser.type_into("textarea", "6");
+    browser.click(SUBMIT);
+    browser.wait_for_text("#outcomes", "Saved 4 bytes to /count.");
+    assert_eq!(scene.data("/count").await, 6_i32.to_be_bytes());
+
+    browser.click("#create");
+    browser.type_into("[name=name]", "raw");
+    browser.click("[value=Hex]");
+    browser.type_into("textarea", "FF00 fe");
+    browser.wait_for_text("#size", "3 bytes");
+    browser.click("[value=Text]");
+    browser.wait_for_text("#size", "not UTF-8");
+    assert_eq!(browser.eval("all('input:checked')[0].value"), "Hex");
+    browser.click(SUBMIT);
+    browser.wait_for_text("#outcomes", "Created /count/raw.");
+    assert_eq!(scene.data("/count/raw").await, b"\xff\x00\xfe");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Chromium and chromedriver"]
+async fn edit_keeps_byte_order_mark_and_each_line_ending() {
+    const TEXT: &str = "\u{feff}a=1\r\nb=2\nc=3\rd=4\r\n";
+    let scene = Scene::start().await;
+    let browser = &scene.browser;
+    scene.edit("/conf", TEXT.as_bytes()).await;
+    for control in ["[value=Hex]", "[value=Text]", SUBMIT] {
+        browser.click(control);
+    }
+    browser.wait_for_text("#outcomes", "nothing was written");
+    let node = scene.client.get_data("/conf").await.unwrap();
+    assert_eq!((&*node.data, node.stat.version), (TEXT.as_bytes(), 0));
+
+    browser.click("#edit");
+    browser.type_into("textarea", &format!("e=5{ENTER}"));
+    browser.eval("all('textarea')[0].setSelectionRange(4, 4)");
+    browser.press(ENTER);
+    browser.press("x");
+    browser.wait_for_text("#size", "29 bytes, with CRLF line endings");
+    browser.click(SUBMIT);
+    browser.wait_for_text("#outcomes", "Saved 29 bytes");
+    let expected = "\u{feff}a=1\r\nx\r\nb=2\nc=3\rd=4\r\ne=5\r\n";
+    assert_eq!(scene.data("/conf").await, expected.as_bytes());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Chromium and chromedriver"]
+async fn conflict_keeps_the_input_and_offers_to_overwrite_or_reload() {
+    let scene = Scene::start().await;
+    let (browser, client) = (&scene.browser, &scene.client);
+    scene.edit("/a", b"ours").await;
+    browser.type_into("textarea", "!");
+    client.set_data("/a", "first").await.unwrap();
+    browser.click(SUBMIT);
+    browser.wait_for_text("dialog pre", "first");
+    // Only the version that the dialog shows may be overwritten.
+    client.delete("/a").await.unwrap();
+    client.create("/a", "second").await.unwrap();
+    browser.click_button("Overwrite");
+    browser.wait_for_text("dialog pre", "second");
+    browser.wait_for_text("dialog", "deleted and created again");
+    assert_eq!(scene.input(), "ours!");
+    browser.click_button("Overwrite");
+    browser.wait_for_text("#node pre", "ours!");
+
+    browser.click("#edit");
+    browser.type_into("textarea", " discarded");
+    client.set_data("/a", "theirs").await.unwrap();
+    browser.click(SUBMIT);
+    browser.click_button("Discard my input and reload");
+    browser.type_into("textarea", " and ours");
+    browser.click(SUBMIT);
+    browser.wait_for_text("#node pre", "theirs and ours");
+
+    browser.click("#delete");
+    client.set_data("/a", "third").await.unwrap();
+    browser.click(SUBMIT);
+    browser.wait_for_text("dialog pre", "third");
+    browser.click_button("Delete anyway");
+    browser.wait_for_text("#outcomes", "Deleted /a.");
+    assert_eq!(client.exists("/a").await.unwrap(), None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Chromium and chromedriver"]
+async fn late_reply_goes_to_a_notice_and_not_to_the_next_dialog() {
+    let scene = Scene::start().await;
+    let browser = &scene.browser;
+    let next_dialog = "all('dialog[open]').map((e) => [e.ariaLabel, e.querySelector('.notice')])";
+    scene.edit("/a", b"old").await;
+    browser.type_into("textarea", "er");
+    scene.submit_and_stall(OpCode::SET_DATA);
+    browser.press(ESCAPE);
+    browser.wait_for_text("#outcomes", "Edit /a – Waiting for the reply.");
+    browser.click("#create");
+    scene.client.set_data("/a", "theirs").await.unwrap();
+    scene.proxy.heal();
+    browser.wait_for_text("#outcomes", "(BadVersion). Nothing was changed.");
+    let untouched = json!([["Add a child to /a", null]]);
+    assert_eq!(browser.eval(next_dialog), untouched);
+
+    browser.click("#cancel");
+    browser.click_button("Reopen");
+    assert_eq!(scene.input(), "older");
+    browser.click_button("Discard my input and reload");
+    browser.type_into("textarea", "!");
+    scene.submit_and_stall(OpCode::SET_DATA);
+    browser.click("#cancel");
+    browser.click("#create");
+    scene.proxy.heal();
+    browser.wait_for_text("#outcomes", "Saved 7 bytes to /a.");
+    assert_eq!(browser.eval(next_dialog), untouched);
+    assert_eq!(browser.eval("all('#outcomes .notice').length"), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Chromium and chromedriver"]
+async fn unknown_outcome_stays_visible_after_its_dialog_is_closed() {
+    let scene = Scene::start().await;
+    let browser = &scene.browser;
+    scene.edit("/a", b"old").await;
+    browser.type_into("textarea", "er");
+    (scene.proxy).disconnect_at_request(OpCode::SET_DATA, 1, RequestFate::Delivered);
+    browser.click(SUBMIT);
+    browser.wait_for_text("dialog", "may have taken effect");
+    browser.press(ESCAPE);
+    browser.wait_for_text("#outcomes", "may have taken effect");
+    browser.wait_for_text("#node pre", "older");
+    assert_eq!(scene.proxy.request_count(OpCode::SET_DATA), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Chromium and chromedriver"]
+async fn replacing_json_with_other_text_needs_confirmation() {
+    const JSON: &str = "\u{feff}{\"a\": 1}";
+    let scene = Scene::start().await;
+    let browser = &scene.browser;
+    scene.edit("/conf", JSON.as_bytes()).await;
+    browser.type_into("textarea", BACKSPACE);
+    browser.click(SUBMIT);
+    browser.wait_for_text("dialog", "holds valid JSON");
+    browser.press(ENTER);
+    browser.type_into("textarea", "0}");
+    assert_eq!(scene.data("/conf").await, JSON.as_bytes());
+    browser.click(SUBMIT);
+    browser.wait_for_text("#node pre", "\"a\": 10");
+
+    browser.click("#edit");
+    browser.type_into("textarea", ",");
+    browser.click(SUBMIT);
+    browser.click_button("Save anyway");
+    browser.wait_for_text("#node pre", "{\"a\": 10},");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Chromium and chromedriver"]
+async fn deleting_a_held_node_names_its_holder_first() {
+    let scene = Scene::start().await;
+    let (browser, client) = (&scene.browser, &scene.client);
+    for (prefix, owner) in [("/m/{}lock-", "ada"), ("/e/{}latch-", "bob")] {
+        create_contender(client, &prefix.replace("{}", CURATOR_PREFIX), owner).await;
+    }
+    let semaphore = InterProcessSemaphoreV2::new(client, "/s", 1).unwrap();
+    let _lease = semaphore.acquire().await.unwrap();
+    create_contender(client, "/other/claim-", "").await;
+    let session = client.session_id();
+    for (parent, warning) in [
+        ("/m", format!("ada (session {session}) holds the mutex /m ")),
+        (
+            "/e",
+            format!("bob (session {session}) holds the leader latch"),
+        ),
+        ("/s/leases", "holds the semaphore /s ".to_owned()),
+        ("/other", format!("Session {session} owns this node")),
+    ] {
+        let name = scene.fixture.zk_ok(&["ls", parent]);
+        let path = format!("{parent}/{}", name.trim());
+        scene.open_node(&path);
+        browser.click("#delete");
+        browser.wait_for_text("dialog", &warning);
+        assert_eq!(browser.eval("all('dialog .primary')[0].disabled"), true);
+        browser.click_button("Delete anyway");
+        browser.wait_for_text("#outcomes", &format!("Deleted {path}."));
+        assert_eq!(client.exists(&path).await.unwrap(), None);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Chromium and chromedriver"]
+async fn dialog_does_not_write_once_the_url_names_another_node() {
+    let scene = Scene::start().await;
+    let browser = &scene.browser;
+    scene.edit("/a", b"old").await;
+    browser.type_into("textarea", "er");
+    browser.eval("location.assign('#/tree?path=/zookeeper')");
+    browser.click(SUBMIT);
+    browser.wait_for_text("dialog", "The page no longer shows /a");
+    assert_eq!(scene.data("/a").await, b"old");
+    assert_eq!(scene.input(), "older");
+}

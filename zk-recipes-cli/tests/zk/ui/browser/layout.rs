@@ -1,0 +1,64 @@
+//! Tests of small windows and of the keyboard focus.
+
+use super::Scene;
+use crate::participants::{CURATOR_PREFIX, create_contender};
+use crate::ui::webdriver::ENTER;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Chromium and chromedriver"]
+async fn deadlock_and_children_are_readable_in_a_small_window() {
+    let scene = Scene::start().await;
+    let browser = &scene.browser;
+    let (ada, bob) = (&scene.client, &scene.fixture.client().await);
+    for (client, lock) in [(ada, "a"), (bob, "b"), (ada, "b"), (bob, "a")] {
+        let prefix = format!("/production/locks/{lock}/{CURATOR_PREFIX}lock-");
+        create_contender(client, &prefix, "billing.eu-west.example").await;
+    }
+    browser.resize(375, 320);
+    browser.wait_for_text(".deadlock", "waits for");
+    let parts = "all('.deadlock :is(.card-head > *, td)').map((e) => e.getBoundingClientRect())";
+    browser.wait_for(&format!(
+        "{parts}.every((box) => box.right <= 375 - 24 && box.height < 100)"
+    ));
+    assert_eq!(browser.eval("document.body.scrollWidth <= 375"), true);
+
+    scene.create_children("/big", 60).await;
+    scene.open_node("/big/n020");
+    browser.wait_for("all('.list')[0]?.clientHeight >= 150");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Chromium and chromedriver"]
+async fn focus_stays_on_its_node_when_rows_shift() {
+    let scene = Scene::start().await;
+    let (browser, client) = (&scene.browser, &scene.client);
+    let focused = "document.activeElement.textContent";
+    let contend = async |lock: &str| {
+        create_contender(client, &format!("/locks/{lock}/{CURATOR_PREFIX}lock-"), "").await
+    };
+    contend("b").await;
+    contend("c").await;
+    browser.wait_for("all('[data-path]').length === 2");
+    browser.press("j");
+    browser.press("j");
+    contend("a").await;
+    browser.wait_for("all('[data-path]').length === 3");
+    assert_eq!(browser.eval(focused), "/locks/c");
+    // A waiter moves the focused card to the front.
+    contend("c").await;
+    browser.wait_for("all('[data-path]')[0].dataset.path === '/locks/c'");
+    assert_eq!(browser.eval(focused), "/locks/c");
+
+    scene.create_children("/items", 3).await;
+    scene.open_node("/items/n002");
+    browser.press("j");
+    browser.press("j");
+    client.delete("/items/n000").await.unwrap();
+    browser.wait_for("all('.list a').length === 2");
+    assert_eq!(browser.eval(focused), "n001");
+    browser.press(ENTER);
+    browser.wait_for_text(".crumbs", "n001");
+    client.delete("/items/n001").await.unwrap();
+    browser.wait_for("all('.list a').length === 1");
+    assert_eq!(browser.eval("document.activeElement.tagName"), "BODY");
+}
