@@ -125,7 +125,7 @@ async fn write(
     require_connection(&console)?;
     let result = write.apply(&console.client).await;
     // After a conflict, too, the user needs to see the current state.
-    console.tree.clear().await;
+    console.tree.invalidate();
     result.map(|()| StatusCode::NO_CONTENT)
 }
 

@@ -1,6 +1,7 @@
 //! Limits on the load that the console puts on the ensemble, however many tabs are open.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -113,7 +114,10 @@ impl Feed {
 pub(super) type Reply = Result<Bytes, ApiError>;
 
 /// A cache of recent replies that runs one read at a time, at a limited rate.
-pub(super) struct PacedCache<K>(Mutex<CacheState<K>>);
+pub(super) struct PacedCache<K> {
+    state: Mutex<CacheState<K>>,
+    is_invalid: AtomicBool,
+}
 
 struct CacheState<K> {
     replies: VecDeque<(K, Instant, Reply)>,
@@ -122,10 +126,13 @@ struct CacheState<K> {
 
 impl<K> Default for PacedCache<K> {
     fn default() -> Self {
-        Self(Mutex::new(CacheState {
-            replies: VecDeque::new(),
-            next_read: Instant::now(),
-        }))
+        Self {
+            state: Mutex::new(CacheState {
+                replies: VecDeque::new(),
+                next_read: Instant::now(),
+            }),
+            is_invalid: AtomicBool::new(false),
+        }
     }
 }
 
@@ -136,7 +143,10 @@ impl<K: PartialEq> PacedCache<K> {
         key: K,
         read: impl Future<Output = (Result<Value, ApiError>, Cost)>,
     ) -> Reply {
-        let mut state = self.0.lock().await;
+        let mut state = self.state.lock().await;
+        if self.is_invalid.swap(false, Ordering::Relaxed) {
+            state.replies.clear();
+        }
         (state.replies).retain(|(_, time, _)| time.elapsed() < REFRESH_INTERVAL);
         if let Some((_, _, reply)) = state.replies.iter().find(|(cached, ..)| *cached == key) {
             return reply.clone();
@@ -154,8 +164,9 @@ impl<K: PartialEq> PacedCache<K> {
         reply
     }
 
-    pub(super) async fn clear(&self) {
-        self.0.lock().await.replies.clear();
+    /// Forgets the replies so far, and that of a read in progress, without waiting for that read.
+    pub(super) fn invalidate(&self) {
+        self.is_invalid.store(true, Ordering::Relaxed);
     }
 }
 
@@ -180,6 +191,18 @@ mod tests {
         join_all((1..=10).map(|key| get(key, 0))).await;
         assert_eq!(start.elapsed().as_secs(), 10);
         assert_eq!(get(0, 7).await.unwrap(), "7");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reply_that_a_write_overtook_is_not_reused() {
+        let cache = PacedCache::default();
+        let overtaken = async {
+            cache.invalidate();
+            (Ok(1.into()), Cost(1))
+        };
+        assert_eq!(cache.get((), overtaken).await.unwrap(), "1");
+        let next = async { (Ok(2.into()), Cost(1)) };
+        assert_eq!(cache.get((), next).await.unwrap(), "2");
     }
 
     #[tokio::test(start_paused = true)]

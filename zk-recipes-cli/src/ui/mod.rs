@@ -46,8 +46,9 @@ use tree::Tree;
 /// Serve a web console for recipes, nodes and servers
 ///
 /// Prints a link that contains this run's access token, then serves until Ctrl-C. The console
-/// listens only on 127.0.0.1. It finds locks, elections, semaphores, barriers, queues and services
-/// by scanning the tree. To scan only a subtree, add a chroot to the connect string.
+/// listens only on 127.0.0.1. It finds locks, elections, semaphores, barriers, queues, services,
+/// jobs and partitioned groups by scanning the tree. To scan only a subtree, add a chroot to the
+/// connect string.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment, after_help = "Example: zk ui --demo")]
 pub(crate) struct Ui {

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use base64::Engine;
@@ -78,6 +79,7 @@ pub(super) struct Tree {
     searches: PacedCache<Selection>,
     open_searches: Mutex<VecDeque<Search>>,
     listings: Mutex<VecDeque<Arc<Listing>>>,
+    are_listings_invalid: AtomicBool,
 }
 
 impl Tree {
@@ -126,10 +128,10 @@ impl Tree {
         self.searches.get(selection.clone(), read).await
     }
 
-    /// Forgets the cached nodes and listings.
-    pub(super) async fn clear(&self) {
-        self.listings.lock().await.clear();
-        self.reads.clear().await;
+    /// Forgets the cached nodes and listings. A read that is stuck does not delay this.
+    pub(super) fn invalidate(&self) {
+        self.are_listings_invalid.store(true, Ordering::Relaxed);
+        self.reads.invalidate();
     }
 
     async fn read_page(
@@ -192,6 +194,9 @@ impl Tree {
         cost.add_requests(2);
         let stat = client.exists(path).await?;
         let mut listings = self.listings.lock().await;
+        if self.are_listings_invalid.swap(false, Ordering::Relaxed) {
+            listings.clear();
+        }
         let index = listings.iter().position(|listing| listing.path == path);
         let cached = index.and_then(|index| listings.remove(index));
         let is_usable = |listing: &Listing, stat: Stat| {

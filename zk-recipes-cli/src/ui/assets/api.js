@@ -31,7 +31,8 @@ async function request(url, options, timeoutMs) {
     const isJson = response.headers.get("content-type") === "application/json";
     body = await (isJson ? response.json() : response.text());
   } catch {
-    throw new ApiError("zk ui did not respond", null, true);
+    const timeout = `no reply arrived within ${timeoutMs / 1000} s`;
+    throw new ApiError(signal.aborted ? timeout : "zk ui did not respond", null, true);
   }
   if (response.ok) return body;
   throw new ApiError(body.error ?? body, response.status, Boolean(body.is_outcome_unknown));

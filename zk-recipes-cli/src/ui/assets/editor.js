@@ -2,11 +2,12 @@
 
 import { decodeText, encodeText, fromHex, isPlainText, toHex } from "./bytes.js";
 import { h, patch } from "./dom.js";
-import { count, countInvisible, sentence } from "./format.js";
+import { sentence } from "./format.js";
 import { Lines } from "./lines.js";
+import { describeSize } from "./node.js";
 
 const FORMATS = ["Text", "Hex"];
-const INVALID_HEX = "the data must consist of pairs of hexadecimal digits";
+const INVALID_HEX = "the data must consist of pairs of hexadecimal digits, such as 00 ff";
 const NOT_UTF8 = "these bytes are not UTF-8; to replace them with text, clear the field first";
 
 export class Editor {
@@ -43,6 +44,10 @@ export class Editor {
     this.#show(bytes, prefersHex || !isPlainText(bytes) ? "Hex" : "Text");
   }
 
+  get isText() {
+    return this.#format === "Text";
+  }
+
   focus() {
     this.#input.focus();
   }
@@ -58,7 +63,7 @@ export class Editor {
     const { value } = this.#input;
     // Undoing an edit does not restore the endings of the lines that it removed.
     if (value === this.#original.value) return this.#original.bytes;
-    return this.#format === "Hex" ? fromHex(value) : encodeText(this.#lines.toString());
+    return this.isText ? encodeText(this.#lines.toString()) : fromHex(value);
   }
 
   #show(bytes, format) {
@@ -87,15 +92,8 @@ export class Editor {
 
   #showSize() {
     const bytes = this.#parse();
-    if (!bytes) return this.#showProblem(INVALID_HEX);
-    const text = this.#format === "Text" ? decodeText(bytes) : "";
-    const invisible = countInvisible(text, "\t\n\r");
-    patch(
-      this.#size,
-      count(bytes.length, "byte"),
-      text.includes("\r\n") && ", with CRLF line endings",
-      invisible > 0 && `, with ${count(invisible, "invisible character")}`,
-    );
+    if (bytes) patch(this.#size, describeSize(bytes, this.isText));
+    else this.#showProblem(INVALID_HEX);
   }
 
   #showProblem(message) {

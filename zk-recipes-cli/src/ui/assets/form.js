@@ -50,6 +50,11 @@ export class Form {
     this.#open();
   }
 
+  /** Whether an earlier attempt ended with an unknown outcome. */
+  get mayHaveWritten() {
+    return this.#caveat !== null;
+  }
+
   /**
    * Shows `content` with a button for each of the `choices`, which are pairs of label and action.
    * They take the place of the submit button, unless `maySubmit` is set.

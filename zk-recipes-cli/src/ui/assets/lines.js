@@ -1,5 +1,7 @@
-// The line endings of a text that is being edited. A text area turns all of them into line feeds.
+// What a text area would damage: it turns every line ending into a line feed, and lets the user
+// move or delete a byte order mark without seeing it.
 
+const BYTE_ORDER_MARK = "\ufeff";
 const ENDING = /\r\n|\r|\n/g;
 
 const countBreaks = (text) => text.split("\n").length - 1;
@@ -8,12 +10,14 @@ const countBreaks = (text) => text.split("\n").length - 1;
 export class Lines {
   /** The value of the text area. */
   value;
+  #mark;
   #endings;
   /** The ending of new lines, which is that of the original's first line. */
   #newEnding;
 
   constructor(text) {
-    this.value = text.replace(ENDING, "\n");
+    this.#mark = text.startsWith(BYTE_ORDER_MARK) ? BYTE_ORDER_MARK : "";
+    this.value = text.slice(this.#mark.length).replace(ENDING, "\n");
     this.#endings = text.match(ENDING) ?? [];
     this.#newEnding = this.#endings[0] ?? "\n";
   }
@@ -37,9 +41,10 @@ export class Lines {
     ];
   }
 
-  /** Returns the text with its line endings. */
+  /** Returns the text with its line endings and, unless it is empty, its byte order mark. */
   toString() {
+    if (this.value === "") return "";
     let line = 0;
-    return this.value.replaceAll("\n", () => this.#endings[line++]);
+    return this.#mark + this.value.replaceAll("\n", () => this.#endings[line++]);
   }
 }

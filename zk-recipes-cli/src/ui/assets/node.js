@@ -3,13 +3,13 @@
 import { get } from "./api.js";
 import { decodeText, fromBase64, hexDump, indentJson, isPlainText, jsonError } from "./bytes.js";
 import { h } from "./dom.js";
-import { count, visible } from "./format.js";
+import { count, countInvisible, visible } from "./format.js";
 import { note } from "./widgets.js";
 
 const MAX_HEX_BYTES = 64 * 1024;
 const FORMATTERS = {
   JSON: indentJson,
-  Text: decodeText,
+  Text: (bytes) => new TextDecoder().decode(bytes).replaceAll("\r\n", "\n"),
   Hex: (bytes) => hexDump(bytes.subarray(0, MAX_HEX_BYTES)),
 };
 
@@ -23,6 +23,21 @@ export async function readNode(path) {
 export function formatsOf(bytes) {
   if (decodeText(bytes) === null) return ["Hex"];
   return jsonError(bytes) ? ["Text", "Hex"] : ["JSON", "Text", "Hex"];
+}
+
+/** Gives the size of `bytes`. If they are shown `asText`, also names what cannot be seen. */
+export function describeSize(bytes, asText = isPlainText(bytes)) {
+  const text = asText ? decodeText(bytes) : "";
+  const hasMark = text.startsWith("\ufeff");
+  const endings = new Set(text.match(/\r\n|\r|\n/g));
+  const invisible = countInvisible(text.slice(hasMark ? 1 : 0), "\t\n\r");
+  const facts = [
+    count(bytes.length, "byte"),
+    hasMark && "byte order mark",
+    endings.size > 1 ? "mixed line endings" : endings.has("\r\n") && "CRLF line endings",
+    invisible > 0 && count(invisible, "invisible character"),
+  ];
+  return facts.filter(Boolean).join(", ");
 }
 
 export function showData(bytes, format = isPlainText(bytes) ? "Text" : "Hex") {

@@ -10,8 +10,8 @@ import { empty, filterBox, note, notice, pager, pathLink, row, table } from "./w
 
 const PAGE_CARDS = 60;
 const MAX_CARD_ROWS = 50;
-/** The number of holders that a card keeps above the rows that match the filter. */
-const MAX_KEPT_HOLDERS = 3;
+/** The number of first rows, which are the holder and its successors, that no filter hides. */
+const KEPT_ROWS = 3;
 /** A scan misses the recipes that appear behind it, which matters once it takes this long. */
 const MAX_SCAN_AGE_MS = 5000;
 
@@ -86,7 +86,7 @@ function matchingRows(recipe, text) {
   if (contains(path, kind, error, ...warnings, ...facts.flat())) return rows;
   const isMatch = (one) => contains(one.label, one.session, one.detail, stateOf(one, recipe));
   if (!rows.some(isMatch)) return null;
-  return rows.filter((one, index) => isMatch(one) || (one.holds && index < MAX_KEPT_HOLDERS));
+  return rows.filter((one, index) => index < KEPT_ROWS || isMatch(one));
 }
 
 function groupChips(recipes, selected) {
@@ -108,7 +108,7 @@ function scanNotices({ error, scan }) {
     error && notice("bad", sentence(error)),
     scan.is_complete
       ? scan.age_ms > MAX_SCAN_AGE_MS &&
-        notice("warn", `Recipes newer than ${duration(scan.age_ms)} may be missing.`)
+        notice("warn", `Recipes from the last ${duration(scan.age_ms)} may be missing.`)
       : notice("warn", "Recipes and deadlocks may be missing. ", scanSummary(scan)),
   ];
 }

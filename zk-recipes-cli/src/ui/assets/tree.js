@@ -4,7 +4,7 @@ import { get } from "./api.js";
 import { isPlainText } from "./bytes.js";
 import { h } from "./dom.js";
 import { count, duration, number, scanSummary, sentence } from "./format.js";
-import { formatsOf, readNode, showData } from "./node.js";
+import { describeSize, formatsOf, readNode, showData } from "./node.js";
 import { baseName, childPath, parentPath } from "./path.js";
 import { link, nodeLink, relink, requestRefresh } from "./route.js";
 import { badge, card, empty, filterBox, note, notice, pager, row, table } from "./widgets.js";
@@ -186,7 +186,7 @@ function dataCard(bytes, requested) {
     return h("a", { href: relink({ as: name }), "data-key": name, "aria-current": current }, name);
   };
   return card(
-    ["Data ", h("span.muted", {}, count(bytes.length, "byte"))],
+    ["Data ", h("span.muted", {}, describeSize(bytes, selected !== "Hex"))],
     h("div.chips", {}, formats.map(tab)),
     showData(bytes, selected),
   );

@@ -1,12 +1,12 @@
 // Creating, editing and deleting nodes. A write applies only to the version that the user saw.
 
 import { get } from "./api.js";
-import { areEqual, jsonError, toBase64 } from "./bytes.js";
+import { areEqual, isPlainText, jsonError, toBase64 } from "./bytes.js";
 import { h } from "./dom.js";
 import { Editor } from "./editor.js";
 import { Form } from "./form.js";
 import { count } from "./format.js";
-import { readNode, showData } from "./node.js";
+import { describeSize, readNode, showData } from "./node.js";
 import { childPath, parentPath } from "./path.js";
 import { link, nodeLink } from "./route.js";
 import { button } from "./widgets.js";
@@ -15,7 +15,7 @@ const NO_SESSION = "0x0";
 
 const paragraph = (...content) => h("p", {}, content);
 
-const expect = ({ path, stat }) => ({ path, version: stat.dataVersion, czxid: stat.cZxid });
+const target = ({ path, stat }) => ({ path, version: stat.dataVersion, czxid: stat.cZxid });
 
 /** Returns the buttons that change `node`, whose Stat must be readable. */
 export function writeButtons(node, prefersHex) {
@@ -49,19 +49,19 @@ function edit(node, prefersHex) {
 
   function save() {
     const bytes = editor.bytes();
-    if (areEqual(bytes, node.bytes)) {
-      return form.finish(`You made no change to ${path}, so nothing was written.`);
+    if (areEqual(bytes, node.bytes) && !form.mayHaveWritten) {
+      const version = `version ${node.stat.dataVersion} of ${path}`;
+      return form.finish(`Your input equals ${version}, so nothing was written.`);
     }
-    const problem = !jsonError(node.bytes) && jsonError(bytes);
-    if (!problem) return send();
-    const warning = paragraph(`The node holds valid JSON, but your input is not: ${problem}`);
-    return form.ask(warning, [["Save anyway", send]], { maySubmit: true });
+    const warning = describeRisk(node.bytes, bytes, editor.isText);
+    if (!warning) return send();
+    return form.ask(paragraph(warning), [["Save anyway", send]], { maySubmit: true });
   }
 
   function send() {
     const bytes = editor.bytes();
     const success = `Saved ${count(bytes.length, "byte")} to ${path}.`;
-    const write = { op: "set", data: toBase64(bytes), ...expect(node) };
+    const write = { op: "set", data: toBase64(bytes), ...target(node) };
     return form.send(write, { success, onConflict });
   }
 
@@ -83,13 +83,22 @@ function edit(node, prefersHex) {
   }
 }
 
+/** Says why the clients that read the data `before` might fail to read `after`, if they might. */
+function describeRisk(before, after, isText) {
+  if (isText && !isPlainText(before)) {
+    return "The node holds binary data, but your input is text. To change a counter, use Hex.";
+  }
+  const problem = !jsonError(before) && jsonError(after);
+  return problem && `The node holds valid JSON, but your input does not parse: ${problem}`;
+}
+
 function remove(node) {
   const { path } = node;
   const hint = paragraph("This cannot be undone. It fails if another client changes the node.");
   const form = new Form(`Delete ${path}`, hint, "Delete", () => send(node));
-  if (node.stat.ephemeralOwner !== NO_SESSION) confirm(node);
+  if (node.stat.ephemeralOwner !== NO_SESSION) askFirst(node);
 
-  async function confirm(seen, conflict) {
+  async function askFirst(seen, conflict) {
     const isOwned = seen.stat.ephemeralOwner !== NO_SESSION;
     if (isOwned) form.ask([conflict, paragraph("Looking up the node’s owner…")], []);
     const owner = isOwned && paragraph(await describeOwner(seen));
@@ -98,13 +107,13 @@ function remove(node) {
 
   function send(seen) {
     return form.send(
-      { op: "delete", ...expect(seen) },
+      { op: "delete", ...target(seen) },
       {
         success: `Deleted ${path}.`,
         nextUrl: link("tree", { path: parentPath(path) }),
         onConflict: async () => {
           const current = await readAgain(path);
-          await confirm(current, describeConflict(seen, current));
+          await askFirst(current, describeConflict(seen, current));
         },
       },
     );
@@ -126,7 +135,7 @@ function describeConflict(seen, { bytes, stat }) {
   return [
     paragraph(
       `The node ${change} since you opened it, so this attempt had no effect. `,
-      `It is now at version ${stat.dataVersion}, with ${count(bytes.length, "byte")}:`,
+      `It is now at version ${stat.dataVersion} (${describeSize(bytes)}):`,
     ),
     showData(bytes),
   ];
@@ -149,6 +158,6 @@ async function describeOwner({ path, stat }) {
   return [
     owner,
     ` ${role} the ${kind} ${recipe} with this node. `,
-    "Deleting the node does not stop its owner, so two clients may then act as the holder.",
+    "If the owner does not notice the deletion, two clients may act as the holder.",
   ];
 }

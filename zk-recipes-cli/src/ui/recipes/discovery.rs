@@ -68,6 +68,10 @@ impl Discovery {
                 ..Self::new()
             };
         }
+        // The first scan waits for the first tab.
+        if self.scan.coverage.nodes == 0 {
+            self.started_at = Instant::now();
+        }
         while !self.scan.coverage.is_finished && cost.pause() < budget {
             let listings = self.scan.next_batch(client).await?;
             cost.add_batch(&listings);

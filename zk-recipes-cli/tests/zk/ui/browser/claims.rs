@@ -95,7 +95,8 @@ async fn blocked_lock_comes_first_and_filter_finds_its_last_waiter() {
     browser.wait_for_text("h3", "/held/n69");
 
     browser.type_into("#filter", "Worker-69");
-    browser.wait_for("all('.owner').map((e) => e.textContent).join() === 'worker-0,worker-69'");
+    let owners = "all('.owner').map((e) => e.textContent.replace('worker-', '')).join()";
+    browser.wait_for(&format!("{owners} === '0,1,2,69'"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

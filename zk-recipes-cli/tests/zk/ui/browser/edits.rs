@@ -47,9 +47,13 @@ async fn binary_data_is_edited_and_created_in_hex() {
     scene.edit("/count", &5_i32.to_be_bytes()).await;
     assert_eq!(scene.input(), "00 00 00 05");
     browser.click("[value=Text]");
-    browser.wait_for_text("#size", "4 bytes, with 4 invisible characters");
+    browser.wait_for_text("#size", "4 bytes, 4 invisible characters");
+    browser.type_into("textarea", &format!("{BACKSPACE}6"));
+    browser.click(SUBMIT);
+    browser.wait_for_text("dialog .notice", "holds binary data");
     browser.click("[value=Hex]");
-    browser.type_into("textarea", BACKSPACE);
+    assert_eq!(scene.input(), "00 00 00 36");
+    browser.type_into("textarea", &format!("{BACKSPACE}{BACKSPACE}0"));
     browser.click(SUBMIT);
     browser.wait_for_text("dialog .notice", "pairs of hexadecimal digits");
     browser.type_into("textarea", "6");
@@ -86,13 +90,13 @@ async fn edit_keeps_byte_order_mark_and_each_line_ending() {
 
     browser.click("#edit");
     browser.type_into("textarea", &format!("e=5{ENTER}"));
-    browser.eval("all('textarea')[0].setSelectionRange(4, 4)");
+    browser.eval("all('textarea')[0].setSelectionRange(0, 0)");
+    browser.press("#");
     browser.press(ENTER);
-    browser.press("x");
-    browser.wait_for_text("#size", "29 bytes, with CRLF line endings");
+    browser.wait_for_text("#size", "29 bytes, byte order mark, mixed line endings");
     browser.click(SUBMIT);
-    browser.wait_for_text("#outcomes", "Saved 29 bytes");
-    let expected = "\u{feff}a=1\r\nx\r\nb=2\nc=3\rd=4\r\ne=5\r\n";
+    browser.wait_for_text("#node pre", "#\na=1\nb=2\nc=3\\u{d}d=4\n");
+    let expected = "\u{feff}#\r\na=1\r\nb=2\nc=3\rd=4\r\ne=5\r\n";
     assert_eq!(scene.data("/conf").await, expected.as_bytes());
 }
 
@@ -180,6 +184,12 @@ async fn unknown_outcome_stays_visible_after_its_dialog_is_closed() {
     browser.wait_for_text("#outcomes", "may have taken effect");
     browser.wait_for_text("#node pre", "older");
     assert_eq!(scene.proxy.request_count(OpCode::SET_DATA), 1);
+
+    // Restoring the old value is now a change.
+    browser.click_button("Reopen");
+    browser.type_into("textarea", &BACKSPACE.repeat(2));
+    browser.click(SUBMIT);
+    browser.wait_for_text("dialog pre", "older");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
