@@ -165,6 +165,27 @@ async fn uncertain_cycle_does_not_hide_a_deadlock_on_a_distant_semaphore() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn semaphore_is_recognized_after_its_empty_locks_container_is_deleted() {
+    let fixture = Fixture::start();
+    let client = fixture.client().await;
+    create_contender(&client, "/sem/leases/x-lease-", "ada").await;
+    for path in ["/sem", "/sem/leases"] {
+        let text = fixture.run_ok(&format!("explain {path} --no-scan"));
+        assert!(text.starts_with("/sem: semaphore"), "{text}");
+        assert!(text.contains("ada") && !text.contains("ignored"), "{text}");
+    }
+
+    // Other nodes may have that name.
+    create_contender(&client, "/app/leases/car-", "").await;
+    create_contender(&client, "/private/x-lock-", "").await;
+    fixture.zk_ok(&["create", "/private/leases", "", "digest:bob:c2VjcmV0:r"]);
+    for path in ["/app", "/private"] {
+        let text = fixture.run_ok(&format!("explain {path} --no-scan"));
+        assert_contains(&text, "\"leases\" is ignored");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn partial_scan_reports_an_unknown_result() {
     let fixture = Fixture::start();
     let (ada, bob) = (fixture.client().await, fixture.client().await);

@@ -20,7 +20,7 @@ use crate::contender::wait_queue::MAX_CONCURRENT_READS;
 use crate::error::{Error, RecipeKind};
 use crate::operation::Operation;
 use crate::session::with_unlimited_retry;
-use crate::znode::{child_names, validate_path};
+use crate::znode::{child_names, is_unreadable, validate_path};
 
 /// The maximum amount of node data read per listing.
 const MAX_DATA_BYTES: usize = 1 << 20;
@@ -73,16 +73,16 @@ impl RecipeKind {
             .iter()
             .filter_map(|name| Self::from_child_name(name))
             .collect();
+        let [locks, leases] = SEMAPHORE_CHILDREN;
         if is_semaphore(names) {
-            for (child, kind) in SEMAPHORE_CHILDREN
-                .into_iter()
-                .zip([Self::Mutex, Self::Semaphore])
-            {
-                let (_, names) = list_children(client, &child_path(path, child)).await?;
-                if names.iter().any(|name| kind.rules().is_contender(name)) {
+            for (child, kind) in [(locks, Self::Mutex), (leases, Self::Semaphore)] {
+                if has_contenders(client, &child_path(path, child), kind).await? {
                     kinds.push(Self::Semaphore);
                 }
             }
+        } else if names.iter().any(|name| name == leases) && has_leases(client, path).await? {
+            // `locks` is a container, which the server deletes while nobody waits.
+            kinds.push(Self::Semaphore);
         }
         kinds.sort_unstable();
         kinds.dedup();
@@ -94,6 +94,21 @@ fn is_semaphore(names: &[String]) -> bool {
     SEMAPHORE_CHILDREN
         .iter()
         .all(|child| names.iter().any(|name| name == child))
+}
+
+async fn has_contenders(client: &Client, path: &str, kind: RecipeKind) -> Result<bool, Error> {
+    let (_, names) = list_children(client, path).await?;
+    let rules = kind.rules();
+    Ok(names.iter().any(|name| rules.is_contender(name)))
+}
+
+/// Returns whether `path` has a semaphore's leases. An unreadable child says nothing about `path`.
+async fn has_leases(client: &Client, path: &str) -> Result<bool, Error> {
+    let leases = child_path(path, SEMAPHORE_CHILDREN[1]);
+    match has_contenders(client, &leases, RecipeKind::Semaphore).await {
+        Err(error) if error.client_error().is_some_and(is_unreadable) => Ok(false),
+        result => result,
+    }
 }
 
 fn child_path(path: &str, child: &str) -> String {
@@ -301,6 +316,7 @@ async fn kazoo_semaphore_participants(
 
 /// Returns the path of the semaphore that `path` is an internal node of, or else `path`.
 async fn recipe_path<'a>(client: &Client, path: &'a str) -> Result<&'a str, Error> {
+    validate_path(path)?;
     if let Some(semaphore) = path.strip_suffix(KAZOO_SEMAPHORE_SUFFIX) {
         return Ok(Some(semaphore)
             .filter(|semaphore| !semaphore.ends_with('/'))
@@ -310,12 +326,7 @@ async fn recipe_path<'a>(client: &Client, path: &'a str) -> Result<&'a str, Erro
     let Some((parent, _)) = split.filter(|(_, name)| SEMAPHORE_CHILDREN.contains(name)) else {
         return Ok(path);
     };
-    let leases = list_children(client, &child_path(parent, SEMAPHORE_CHILDREN[1])).await;
-    let rules = RecipeKind::Semaphore.rules();
-    // An unreadable sibling says nothing about `path`.
-    let has_leases =
-        leases.is_ok_and(|(_, names)| names.iter().any(|name| rules.is_contender(name)));
-    if !has_leases {
+    if !has_leases(client, parent).await? {
         return Ok(path);
     }
     Ok(if parent.is_empty() { "/" } else { parent })
@@ -437,7 +448,7 @@ impl Contenders {
         let path = recipe_path(client, path).await?;
         let (path, mut foreign_children) = list_children(client, path).await?;
         let kinds = RecipeKind::detect_among(client, path.as_str(), &foreign_children).await?;
-        let semaphore = is_semaphore(&foreign_children);
+        let semaphore = is_semaphore(&foreign_children) || kinds.contains(&RecipeKind::Semaphore);
         foreign_children.retain(|name| {
             RecipeKind::from_child_name(name).is_none()
                 && !(semaphore && SEMAPHORE_CHILDREN.contains(&name.as_str()))
