@@ -30,7 +30,7 @@ const STATES = {
 };
 
 const loaders = Object.fromEntries(
-  Object.entries(VIEWS).map(([name, { load }]) => [name, new Loader(load, render)]),
+  Object.entries(VIEWS).map(([name, { load }]) => [name, new Loader(load, () => onLoad(name))]),
 );
 let status = null;
 /** The error of the last status request, if it failed. */
@@ -41,6 +41,10 @@ let revealed = null;
 function route() {
   const { view, params } = currentRoute();
   return { view: Object.hasOwn(VIEWS, view) ? view : "recipes", params };
+}
+
+function onLoad(view) {
+  if (view === route().view) render();
 }
 
 function refresh() {

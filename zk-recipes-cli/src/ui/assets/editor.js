@@ -17,18 +17,13 @@ export class Editor {
   #radios;
   #format;
   #lines;
-  /** The bytes that were put into the text area, and its value at that time. */
-  #original;
 
   constructor(bytes, prefersHex = false) {
     this.#radios = FORMATS.map((value) =>
       h("input", { type: "radio", name: "format", value, onchange: () => this.#switchTo(value) }),
     );
     const choices = this.#radios.map((radio) => h("label", {}, radio, radio.value));
-    this.#input.oninput = () => {
-      this.#lines.update(this.#input.value);
-      this.#showSize();
-    };
+    this.#input.oninput = () => this.#showSize();
     this.element = h(
       "div.editor",
       {},
@@ -61,15 +56,12 @@ export class Editor {
 
   #parse() {
     const { value } = this.#input;
-    // Undoing an edit does not restore the endings of the lines that it removed.
-    if (value === this.#original.value) return this.#original.bytes;
-    return this.isText ? encodeText(this.#lines.toString()) : fromHex(value);
+    return this.isText ? encodeText(this.#lines.restore(value)) : fromHex(value);
   }
 
   #show(bytes, format) {
     this.#format = format;
     this.#lines = new Lines(format === "Hex" ? toHex(bytes) : decodeText(bytes));
-    this.#original = { bytes, value: this.#lines.value };
     this.#input.value = this.#lines.value;
     this.#checkRadio();
     this.#showSize();

@@ -4,47 +4,47 @@
 const BYTE_ORDER_MARK = "\ufeff";
 const ENDING = /\r\n|\r|\n/g;
 
-const countBreaks = (text) => text.split("\n").length - 1;
-
-/** Follows the edits in a text area, and remembers how each of its lines ends. */
+/** A text that is being edited in a text area. */
 export class Lines {
-  /** The value of the text area. */
+  /** The text as the text area must get it. */
   value;
   #mark;
   #endings;
-  /** The ending of new lines, which is that of the original's first line. */
-  #newEnding;
 
   constructor(text) {
     this.#mark = text.startsWith(BYTE_ORDER_MARK) ? BYTE_ORDER_MARK : "";
+    this.#endings = text.match(ENDING) ?? ["\n"];
     this.value = text.slice(this.#mark.length).replace(ENDING, "\n");
-    this.#endings = text.match(ENDING) ?? [];
-    this.#newEnding = this.#endings[0] ?? "\n";
   }
 
-  /** Takes the text area's `value` after one edit, which replaces a single range. */
-  update(value) {
-    const old = this.value;
-    const shorter = Math.min(old.length, value.length);
-    let prefix = 0;
-    while (prefix < shorter && old[prefix] === value[prefix]) prefix += 1;
-    let suffix = 0;
-    while (prefix + suffix < shorter && old.at(-1 - suffix) === value.at(-1 - suffix)) suffix += 1;
-    const start = countBreaks(old.slice(0, prefix));
-    const removed = countBreaks(old.slice(prefix, old.length - suffix));
-    const added = countBreaks(value.slice(prefix, value.length - suffix));
-    this.value = value;
-    this.#endings = [
-      ...this.#endings.slice(0, start),
-      ...Array(added).fill(this.#newEnding),
-      ...this.#endings.slice(start + removed),
-    ];
+  /** Returns the text area's `edited` value with the line endings and the byte order mark. */
+  restore(edited) {
+    if (edited === "" && this.value !== "") return "";
+    const isUniform = new Set(this.#endings).size === 1;
+    const text = isUniform ? edited.replaceAll("\n", this.#endings[0]) : this.#restoreMixed(edited);
+    return this.#mark + text;
   }
 
-  /** Returns the text with its line endings and, unless it is empty, its byte order mark. */
-  toString() {
-    if (this.value === "") return "";
-    let line = 0;
-    return this.#mark + this.value.replaceAll("\n", () => this.#endings[line++]);
+  /** Ends each line like the nearest equal line of the original, or like the one it replaces. */
+  #restoreMixed(edited) {
+    const originals = this.value.split("\n");
+    const lines = edited.split("\n");
+    const last = lines.pop();
+    const known = new Set(originals);
+    let expected = 0;
+    const withEnding = (line) => {
+      const index = known.has(line) ? nearestIndex(originals, line, expected) : expected;
+      expected = index + 1;
+      return line + (this.#endings[index] ?? this.#endings.at(-1));
+    };
+    return lines.map(withEnding).join("") + last;
+  }
+}
+
+/** Returns the index of `item` that is closest to `start`. `items` must contain it. */
+function nearestIndex(items, item, start) {
+  for (let distance = 0; ; distance += 1) {
+    if (items[start - distance] === item) return start - distance;
+    if (items[start + distance] === item) return start + distance;
   }
 }

@@ -43,8 +43,9 @@ impl App {
         let mut message = error
             .client_error()
             .map_or_else(|| error.to_string(), describe);
-        // The rest is advice for the application's author.
-        message.truncate(message.find("; ").unwrap_or(message.len()));
+        // The details and the advice are for the application's author.
+        let end = [" (", "; "].iter().filter_map(|start| message.find(start));
+        message.truncate(end.min().unwrap_or(message.len()));
         self.last_error
             .send_replace(Some((Instant::now(), message)));
     }

@@ -4,7 +4,6 @@ use serde_json::json;
 use testkit::proxy::RequestFate;
 use testkit::wait::wait_until;
 use zk_client::OpCode;
-use zk_recipes::locks::InterProcessSemaphoreV2;
 
 use super::Scene;
 use crate::participants::{CURATOR_PREFIX, create_contender};
@@ -90,6 +89,8 @@ async fn edit_keeps_byte_order_mark_and_each_line_ending() {
 
     browser.click("#edit");
     browser.type_into("textarea", &format!("e=5{ENTER}"));
+    // Removes every line ending, and undoes that.
+    browser.eval("['selectAll', 'delete', 'undo'].map((name) => document.execCommand(name))");
     browser.eval("all('textarea')[0].setSelectionRange(0, 0)");
     browser.press("#");
     browser.press(ENTER);
@@ -220,11 +221,13 @@ async fn replacing_json_with_other_text_needs_confirmation() {
 async fn deleting_a_held_node_names_its_holder_first() {
     let scene = Scene::start().await;
     let (browser, client) = (&scene.browser, &scene.client);
-    for (prefix, owner) in [("/m/{}lock-", "ada"), ("/e/{}latch-", "bob")] {
+    for (prefix, owner) in [
+        ("/m/{}lock-", "ada"),
+        ("/e/{}latch-", "bob"),
+        ("/s/leases/{}lease-", "eve"),
+    ] {
         create_contender(client, &prefix.replace("{}", CURATOR_PREFIX), owner).await;
     }
-    let semaphore = InterProcessSemaphoreV2::new(client, "/s", 1).unwrap();
-    let _lease = semaphore.acquire().await.unwrap();
     create_contender(client, "/other/claim-", "").await;
     let session = client.session_id();
     for (parent, warning) in [
@@ -233,7 +236,10 @@ async fn deleting_a_held_node_names_its_holder_first() {
             "/e",
             format!("bob (session {session}) holds the leader latch"),
         ),
-        ("/s/leases", "holds the semaphore /s ".to_owned()),
+        (
+            "/s/leases",
+            format!("eve (session {session}) holds the semaphore /s "),
+        ),
         ("/other", format!("Session {session} owns this node")),
     ] {
         let name = scene.fixture.zk_ok(&["ls", parent]);
