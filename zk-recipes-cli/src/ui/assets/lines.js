@@ -1,7 +1,7 @@
 // What a text area would damage: it turns every line ending into a line feed, and lets the user
 // move or delete a byte order mark without seeing it.
 
-const BYTE_ORDER_MARK = "\ufeff";
+const BYTE_ORDER_MARKS = /^\ufeff*/;
 const ENDING = /\r\n|\r|\n/g;
 
 /** A text that is being edited in a text area. */
@@ -12,7 +12,7 @@ export class Lines {
   #endings;
 
   constructor(text) {
-    this.#mark = text.startsWith(BYTE_ORDER_MARK) ? BYTE_ORDER_MARK : "";
+    this.#mark = text.match(BYTE_ORDER_MARKS)[0];
     this.#endings = text.match(ENDING) ?? ["\n"];
     this.value = text.slice(this.#mark.length).replace(ENDING, "\n");
   }
@@ -22,29 +22,47 @@ export class Lines {
     if (edited === "" && this.value !== "") return "";
     const isUniform = new Set(this.#endings).size === 1;
     const text = isUniform ? edited.replaceAll("\n", this.#endings[0]) : this.#restoreMixed(edited);
-    return this.#mark + text;
+    // Pasted text may bring a mark of its own.
+    return this.#mark ? text.replace(BYTE_ORDER_MARKS, this.#mark) : text;
   }
 
-  /** Ends each line like the nearest equal line of the original, or like the one it replaces. */
   #restoreMixed(edited) {
-    const originals = this.value.split("\n");
     const lines = edited.split("\n");
+    const origins = findOrigins(this.value.split("\n"), lines);
     const last = lines.pop();
-    const known = new Set(originals);
-    let expected = 0;
-    const withEnding = (line) => {
-      const index = known.has(line) ? nearestIndex(originals, line, expected) : expected;
-      expected = index + 1;
-      return line + (this.#endings[index] ?? this.#endings.at(-1));
+    let ending = this.#endings[0];
+    const withEnding = (line, index) => {
+      ending = this.#endings[origins[index]] ?? ending;
+      return line + ending;
     };
     return lines.map(withEnding).join("") + last;
   }
 }
 
-/** Returns the index of `item` that is closest to `start`. `items` must contain it. */
-function nearestIndex(items, item, start) {
-  for (let distance = 0; ; distance += 1) {
-    if (items[start - distance] === item) return start - distance;
-    if (items[start + distance] === item) return start + distance;
-  }
+/**
+ * Returns, for each line in `after`, the index of the line in `before` that it is or replaces, or
+ * `null` if it was added. Between the first and the last change, unique lines serve as anchors.
+ */
+function findOrigins(before, after) {
+  const shorter = Math.min(before.length, after.length);
+  let prefix = 0;
+  while (prefix < shorter && before[prefix] === after[prefix]) prefix += 1;
+  let suffix = 0;
+  while (prefix + suffix < shorter && before.at(-1 - suffix) === after.at(-1 - suffix)) suffix += 1;
+  const [uniqueBefore, uniqueAfter] = [before, after].map(indexUnique);
+  let origin = prefix - 1;
+  return after.map((line, index) => {
+    if (index < prefix) return index;
+    if (index >= after.length - suffix) return index + before.length - after.length;
+    const anchor = uniqueAfter.get(line) === index ? uniqueBefore.get(line) : null;
+    origin = anchor ?? origin + 1;
+    return origin < before.length - suffix ? origin : null;
+  });
+}
+
+/** Maps each line to its index, or to `null` if it is repeated. */
+function indexUnique(lines) {
+  const indexes = new Map();
+  lines.forEach((line, index) => indexes.set(line, indexes.has(line) ? null : index));
+  return indexes;
 }

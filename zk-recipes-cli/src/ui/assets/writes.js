@@ -12,6 +12,8 @@ import { link, nodeLink } from "./route.js";
 import { button } from "./widgets.js";
 
 const NO_SESSION = "0x0";
+/** The sizes of a `SharedCount` and of a `DistributedAtomicLong`. */
+const COUNTER_SIZES = [4, 8];
 
 const paragraph = (...content) => h("p", {}, content);
 
@@ -85,8 +87,11 @@ function edit(node, prefersHex) {
 
 /** Says why the clients that read the data `before` might fail to read `after`, if they might. */
 function describeRisk(before, after, isText) {
-  if (isText && !isPlainText(before)) {
-    return "The node holds binary data, but your input is text. To change a counter, use Hex.";
+  if (!isPlainText(before)) {
+    if (isText) return "The node holds binary data, but your input is text.";
+    if (COUNTER_SIZES.includes(before.length) && after.length !== before.length) {
+      return `If this is a counter, it needs ${before.length} bytes, not ${after.length}.`;
+    }
   }
   const problem = !jsonError(before) && jsonError(after);
   return problem && `The node holds valid JSON, but your input does not parse: ${problem}`;

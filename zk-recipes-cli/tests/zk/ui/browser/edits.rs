@@ -52,7 +52,10 @@ async fn binary_data_is_edited_and_created_in_hex() {
     browser.wait_for_text("dialog .notice", "holds binary data");
     browser.click("[value=Hex]");
     assert_eq!(scene.input(), "00 00 00 36");
-    browser.type_into("textarea", &format!("{BACKSPACE}{BACKSPACE}0"));
+    browser.type_into("textarea", &BACKSPACE.repeat(2));
+    browser.click(SUBMIT);
+    browser.wait_for_text("dialog .notice", "it needs 4 bytes, not 3");
+    browser.type_into("textarea", "0");
     browser.click(SUBMIT);
     browser.wait_for_text("dialog .notice", "pairs of hexadecimal digits");
     browser.type_into("textarea", "6");
@@ -99,6 +102,28 @@ async fn edit_keeps_byte_order_mark_and_each_line_ending() {
     browser.wait_for_text("#node pre", "#\na=1\nb=2\nc=3\\u{d}d=4\n");
     let expected = "\u{feff}#\r\na=1\r\nb=2\nc=3\rd=4\r\ne=5\r\n";
     assert_eq!(scene.data("/conf").await, expected.as_bytes());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Chromium and chromedriver"]
+async fn edited_lines_are_matched_to_their_original_endings() {
+    let scene = Scene::start().await;
+    for (original, expected) in [
+        ("a", "a\nb"),
+        ("a\r\n", "a\r\nb\r\n"),
+        ("x=1\r\non\r\nx=2\non\n", "x=2\r\non\r\nx=2\non\n"),
+        ("a\n\nb\r\n\r\n", "a\n1\n2\n\nb\r\n\r\n"),
+        ("a\r\nb\r\nc\n\nd\n", "a\r\n\r\nb\r\nc\n\nd\n"),
+        ("a\r\nb\nc\r\nd\n", "A\r\nc\r\nD\n"),
+        ("a\r\nb\nc\r\n", "c\r\nb\na\r\n"),
+        ("\u{feff}a\r\n", "\u{feff}pasted\r\n"),
+        ("\u{feff}a", ""),
+    ] {
+        let (original, edited) = (json!(original), json!(expected.replace('\r', "")));
+        let restore = format!("new Lines({original}).restore({edited})");
+        let script = format!("import('/lines.js').then(({{ Lines }}) => {restore})");
+        assert_eq!(scene.browser.eval(&script), expected, "{original}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
