@@ -164,7 +164,7 @@ impl<K: PartialEq> PacedCache<K> {
         reply
     }
 
-    /// Forgets the replies so far, and that of a read in progress, without waiting for that read.
+    /// Forgets the replies, including one that is still being read, without waiting for it.
     pub(super) fn invalidate(&self) {
         self.is_invalid.store(true, Ordering::Relaxed);
     }

@@ -19,7 +19,7 @@ const MAX_WAITS: usize = 50;
 const RESERVED_ROWS: usize = 3_000;
 /// The most rows that are reserved for one recipe, which is as many as a card shows.
 const MAX_RESERVED_ROWS: usize = 50;
-/// The size of the further rows, which the filter needs. They go to the recipes that are read first.
+/// The size of the further rows, which the filter needs. The recipes that are read first get them.
 const SPARE_BYTES: usize = 2 << 20;
 
 #[derive(Serialize)]
