@@ -34,6 +34,7 @@ const ASSETS: &[(&str, &str, &str)] = &[
     asset!("dom.js", SCRIPT),
     asset!("editor.js", SCRIPT),
     asset!("ensemble.js", SCRIPT),
+    asset!("focus.js", SCRIPT),
     asset!("form.js", SCRIPT),
     asset!("format.js", SCRIPT),
     asset!("lines.js", SCRIPT),

@@ -7,6 +7,7 @@
 import { adoptToken, get } from "./api.js";
 import { h, patch } from "./dom.js";
 import * as ensemble from "./ensemble.js";
+import { moveFocus } from "./focus.js";
 import { duration, sentence } from "./format.js";
 import { Loader } from "./loader.js";
 import * as recipes from "./recipes.js";
@@ -140,12 +141,6 @@ function toggleTheme() {
   const theme = document.documentElement.dataset.theme === "dark" ? "light" : "dark";
   document.documentElement.dataset.theme = theme;
   localStorage.setItem("theme", theme);
-}
-
-function moveFocus(step) {
-  const items = [...document.querySelectorAll("main [data-item]")];
-  const index = items.indexOf(document.activeElement) + step;
-  items[Math.max(0, Math.min(index, items.length - 1))]?.focus();
 }
 
 const SHORTCUTS = {

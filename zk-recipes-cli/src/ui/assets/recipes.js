@@ -4,6 +4,7 @@ import { get } from "./api.js";
 import { GROUPS, groupOf, recipeCard, stateOf } from "./cards.js";
 import { expireButton } from "./demo.js";
 import { h } from "./dom.js";
+import { focusedKey } from "./focus.js";
 import { count, duration, number, scanSummary, sentence } from "./format.js";
 import { relink } from "./route.js";
 import { empty, filterBox, note, notice, pager, pathLink, row, table } from "./widgets.js";
@@ -41,7 +42,7 @@ export function render(report, { params, status, placeholder }) {
     .map((recipe) => ({ recipe, rows: matchingRows(recipe, text) }))
     .filter(({ rows }) => rows !== null);
   const pages = Math.ceil(matches.length / PAGE_CARDS);
-  const page = Math.max(0, Math.min(parseInt(params.page, 10) || 0, pages - 1));
+  const page = Math.max(0, Math.min(wantedPage(matches, params), pages - 1));
   const cards = matches
     .slice(page * PAGE_CARDS, (page + 1) * PAGE_CARDS)
     .map(({ recipe, rows }) =>
@@ -67,6 +68,12 @@ export function render(report, { params, status, placeholder }) {
     pager(page, pages),
     report.scan.is_complete && h("p.muted", {}, scanSummary(report.scan)),
   ];
+}
+
+function wantedPage(matches, { page }) {
+  const focused = focusedKey("[data-path]");
+  const index = matches.findIndex(({ recipe }) => recipe.path === focused);
+  return index >= 0 ? Math.floor(index / PAGE_CARDS) : parseInt(page, 10) || 0;
 }
 
 /** Returns 1 for a lock with waiters, 2 for another recipe that may be stuck, and otherwise 3. */

@@ -3,6 +3,7 @@
 import { get } from "./api.js";
 import { isPlainText } from "./bytes.js";
 import { h } from "./dom.js";
+import { focusedKey } from "./focus.js";
 import { count, duration, number, scanSummary, sentence } from "./format.js";
 import { describeSize, formatsOf, readNode, showData } from "./node.js";
 import { baseName, childPath, parentPath } from "./path.js";
@@ -40,7 +41,9 @@ export async function load(params) {
 
 function listChildren(params) {
   const { path = "/", list, filter = "", page } = params;
-  const position = page ? { page } : { reveal: list === "parent" ? baseName(path) : "" };
+  const focused = focusedKey(".list a");
+  const selected = list === "parent" ? baseName(path) : "";
+  const position = page && !focused ? { page } : { reveal: focused ?? selected };
   return get("children", { path: listedPath(params), filter, ...position });
 }
 

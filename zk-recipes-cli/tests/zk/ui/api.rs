@@ -143,13 +143,15 @@ async fn silent_server_is_reported_before_the_client_gives_up_on_it() {
 async fn contender_is_named_and_revealed_among_its_siblings() {
     let fixture = Fixture::start();
     let client = fixture.client().await;
-    let (prefix, mut names) = (format!("/a/{CURATOR_PREFIX}lock-"), Vec::new());
+    let prefix = format!("/a/{CURATOR_PREFIX}lock-");
+    let mut names = Vec::new();
     for index in 0..60 {
         names.push(create_contender(&client, &prefix, &format!("worker-{index}")).await);
     }
     let console = Console::start(&fixture, &[]);
     for (index, holds, page) in [(0, true, 0), (49, false, 0), (50, false, 1)] {
-        let (name, label) = (&names[index], format!("worker-{index}"));
+        let name = &names[index];
+        let label = format!("worker-{index}");
         assert_eq!(
             console.get(&format!("contender?path=/a/{name}")),
             json!({ "kind": "mutex", "recipe": "/a", "label": label, "holds": holds })

@@ -37,7 +37,8 @@ async fn frozen_server_marks_the_data_as_stale_and_hides_the_previous_node() {
 #[ignore = "needs Chromium and chromedriver"]
 fn frozen_console_marks_the_data_as_stale() {
     let fixture = Fixture::start();
-    let (console, browser) = (Console::start(&fixture, &[]), Browser::start());
+    let console = Console::start(&fixture, &[]);
+    let browser = Browser::start();
     sign_in(&browser, &console);
     browser.wait_for_text("main", "No recipes found");
     console.process.signal("STOP");

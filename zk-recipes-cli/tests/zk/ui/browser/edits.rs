@@ -119,7 +119,8 @@ async fn edited_lines_are_matched_to_their_original_endings() {
         ("\u{feff}a\r\n", "\u{feff}pasted\r\n"),
         ("\u{feff}a", ""),
     ] {
-        let (original, edited) = (json!(original), json!(expected.replace('\r', "")));
+        let original = json!(original);
+        let edited = json!(expected.replace('\r', ""));
         let restore = format!("new Lines({original}).restore({edited})");
         let script = format!("import('/lines.js').then(({{ Lines }}) => {restore})");
         assert_eq!(scene.browser.eval(&script), expected, "{original}");
@@ -130,7 +131,8 @@ async fn edited_lines_are_matched_to_their_original_endings() {
 #[ignore = "needs Chromium and chromedriver"]
 async fn conflict_keeps_the_input_and_offers_to_overwrite_or_reload() {
     let scene = Scene::start().await;
-    let (browser, client) = (&scene.browser, &scene.client);
+    let browser = &scene.browser;
+    let client = &scene.client;
     scene.edit("/a", b"ours").await;
     browser.type_into("textarea", "!");
     client.set_data("/a", "first").await.unwrap();
@@ -245,7 +247,8 @@ async fn replacing_json_with_other_text_needs_confirmation() {
 #[ignore = "needs Chromium and chromedriver"]
 async fn deleting_a_held_node_names_its_holder_first() {
     let scene = Scene::start().await;
-    let (browser, client) = (&scene.browser, &scene.client);
+    let browser = &scene.browser;
+    let client = &scene.client;
     for (prefix, owner) in [
         ("/m/{}lock-", "ada"),
         ("/e/{}latch-", "bob"),

@@ -9,7 +9,8 @@ use crate::ui::webdriver::ENTER;
 async fn deadlock_and_children_are_readable_in_a_small_window() {
     let scene = Scene::start().await;
     let browser = &scene.browser;
-    let (ada, bob) = (&scene.client, &scene.fixture.client().await);
+    let ada = &scene.client;
+    let bob = &scene.fixture.client().await;
     for (client, lock) in [(ada, "a"), (bob, "b"), (ada, "b"), (bob, "a")] {
         let prefix = format!("/production/locks/{lock}/{CURATOR_PREFIX}lock-");
         create_contender(client, &prefix, "billing.eu-west.example").await;
@@ -31,7 +32,8 @@ async fn deadlock_and_children_are_readable_in_a_small_window() {
 #[ignore = "needs Chromium and chromedriver"]
 async fn focus_stays_on_its_node_when_rows_shift() {
     let scene = Scene::start().await;
-    let (browser, client) = (&scene.browser, &scene.client);
+    let browser = &scene.browser;
+    let client = &scene.client;
     let focused = "document.activeElement.textContent";
     let contend = async |lock: &str| {
         create_contender(client, &format!("/locks/{lock}/{CURATOR_PREFIX}lock-"), "").await
@@ -61,4 +63,33 @@ async fn focus_stays_on_its_node_when_rows_shift() {
     client.delete("/items/n001").await.unwrap();
     browser.wait_for("all('.list a').length === 1");
     assert_eq!(browser.eval("document.activeElement.tagName"), "BODY");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Chromium and chromedriver"]
+async fn page_follows_the_focused_row() {
+    let scene = Scene::start().await;
+    let browser = &scene.browser;
+    let focused = "document.activeElement.textContent";
+    let contend = async |lock: &str| {
+        create_contender(&scene.client, &format!("/{lock}/{CURATOR_PREFIX}lock-"), "").await
+    };
+    for index in 0..60 {
+        contend(&format!("locks/n{index:02}")).await;
+    }
+    browser.wait_for("all('[data-path]').length === 60");
+    browser.eval("all('[data-item]').at(-1).focus()");
+    contend("locks/a").await;
+    browser.wait_for_text(".pager", "Page 2 of 2");
+    assert_eq!(browser.eval(focused), "/locks/n59");
+
+    scene.create_children("/items", 50).await;
+    scene.open_node("/items/n048");
+    browser.eval("all('[data-item]').at(-1).focus()");
+    scene.client.create("/items/a", "").await.unwrap();
+    browser.wait_for_text(".pager", "Page 2 of 2");
+    assert_eq!(browser.eval(focused), "n049");
+    // A new URL takes precedence over the focus.
+    browser.eval("location.assign('#/tree?path=/items&page=0')");
+    browser.wait_for_text(".pager", "Page 1 of 2");
 }

@@ -34,7 +34,8 @@ impl Scene {
         let fixture = Fixture::start();
         let proxy = Proxy::start(fixture.addr);
         let command = zk(proxy.addr(), &["ui", "--port", "0", "--allow-writes"]);
-        let (console, browser) = (Console::attach(Process::spawn(command)), Browser::start());
+        let console = Console::attach(Process::spawn(command));
+        let browser = Browser::start();
         sign_in(&browser, &console);
         Self {
             browser,
