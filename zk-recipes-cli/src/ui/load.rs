@@ -57,10 +57,6 @@ impl Cost {
         }
     }
 
-    pub(super) fn requests(&self) -> usize {
-        self.0
-    }
-
     /// Returns how long to pause so that the average rate stays within the limit.
     pub(super) fn pause(&self) -> Duration {
         TIME_PER_REQUEST.saturating_mul(u32::try_from(self.0).unwrap_or(u32::MAX))

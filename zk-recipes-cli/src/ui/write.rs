@@ -5,7 +5,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use zk_client::{Client, Outcome};
+use zk_client::{Client, Outcome, ZPath};
 
 use super::error::{ApiError, NODE_CHANGED};
 use super::load::Cost;
@@ -100,12 +100,12 @@ pub(super) async fn read_contender(
     path: &str,
     cost: &mut Cost,
 ) -> Result<Value, ApiError> {
-    let parent = match path.rsplit_once('/') {
-        Some(("", _)) | None => "/",
-        Some((parent, _)) => parent,
+    let path = ZPath::new(path).map_err(|error| ApiError::new(StatusCode::BAD_REQUEST, error))?;
+    let Some(parent) = path.parent() else {
+        return Ok(Value::Null);
     };
     cost.add_requests(6);
-    let lock = inspect::read_lock(client, parent, MAX_LOCK_BYTES).await;
+    let lock = inspect::read_lock(client, parent.as_str(), MAX_LOCK_BYTES).await;
     let lock = lock.map_err(|error| match error.client_error() {
         Some(error) => ApiError::from(error.clone()),
         None => ApiError::new(StatusCode::BAD_GATEWAY, Failure::from(error).message()),
@@ -115,7 +115,7 @@ pub(super) async fn read_contender(
     };
     for (kind, participants) in &lock.by_recipe {
         cost.add_requests(2 * participants.len());
-        if let Some(owner) = participants.iter().find(|one| one.path.as_str() == path) {
+        if let Some(owner) = participants.iter().find(|one| one.path.as_path() == path) {
             return Ok(json!({
                 "kind": kind.to_string(),
                 "recipe": lock.path.as_str(),

@@ -99,8 +99,8 @@ impl Discovery {
             .collect();
         let samples = stream::iter(&listings).map(|listing| sample(client, listing));
         let samples: Vec<_> = samples.buffered(MAX_CONCURRENT_READS).try_collect().await?;
-        for (Listing { path, names }, (layout, sample_cost)) in listings.iter().zip(samples) {
-            cost.add_requests(sample_cost.requests());
+        for (Listing { path, names }, (layout, usage)) in listings.iter().zip(samples) {
+            cost.add_usage(usage);
             self.has_long_names |= names.iter().any(|name| name.len() > LONG_NAME_BYTES);
             if let Some(lock) = layout::find_lock(path, names) {
                 let is_contended = layout::may_have_waiters(path, names);
@@ -128,17 +128,15 @@ impl Discovery {
 }
 
 /// Recognizes a recipe other than a lock from one of the children in `listing`.
-async fn sample(client: &Client, listing: &Listing) -> Result<(Option<Layout>, Cost), Error> {
+async fn sample(client: &Client, listing: &Listing) -> Result<(Option<Layout>, Usage), Error> {
     let Listing { path, names } = listing;
-    let mut cost = Cost::default();
+    let mut usage = Usage::default();
     if status::MARKERS.iter().any(|name| names.contains(name)) {
-        cost.add_requests(4);
+        usage.requests += 4;
         if let Some(layout) = status::recognize(client, path).await? {
-            return Ok((Some(layout), cost));
+            return Ok((Some(layout), usage));
         }
     }
-    let mut usage = Usage::default();
     let layout = occupancy::recognize(client, path, names, &mut usage).await?;
-    cost.add_usage(usage);
-    Ok((layout, cost))
+    Ok((layout, usage))
 }
