@@ -59,6 +59,8 @@ function refresh() {
 }
 
 async function poll() {
+  // Rendering a large view must not lengthen the interval.
+  const interval = new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL_MS));
   // A hidden tab causes no load.
   if (!document.hidden) {
     try {
@@ -73,7 +75,7 @@ async function poll() {
     }
     render();
   }
-  setTimeout(poll, POLL_INTERVAL_MS);
+  interval.then(poll);
 }
 
 function connectionProblem() {
