@@ -1,0 +1,46 @@
+# shellcheck shell=bash
+# Lints and other static checks that are not part of the gate.
+# `.ci/run` sources this file.
+
+step_lint_tests() {
+    cargo clippy --locked --workspace --all-targets -- -D warnings
+    # The published crates turn these lints on in their source. Users copy the examples' source.
+    cargo clippy --locked -p examples -F full --no-deps -- -D warnings \
+        -Dclippy::{disallowed_names,from_iter_instead_of_collect,match_bool}
+    # With default features, as users build them.
+    cargo clippy --locked -p zk-client -p zk-recipes -p examples --lib -- -D warnings
+    # Without TLS and SASL, as tests embed it.
+    cargo clippy --locked -p zk-server-lite --no-default-features --lib -- -D warnings
+}
+
+step_docs() { RUSTDOCFLAGS='-D warnings' "${doc[@]}" --bin zk --bin zk-server --document-private-items; }
+
+# Each crate and each feature on its own. `--workspace` unifies features, which hides a missing one.
+step_features() {
+    local name feature
+    install_kerberos_headers
+    for name in "${public[@]}" examples tests system; do
+        cargo clippy --locked -p "$name" --all-targets -- -D warnings
+    done
+    cargo clippy --locked -p examples -F full --all-targets -- -D warnings
+    for name in zk-client zk-recipes zk-server-lite; do
+        for feature in $(sed -n '/^\[features]/,/^\[dep/s/ = .*//p' "$name/Cargo.toml"); do
+            cargo clippy --locked -p "$name" --no-default-features -F "$feature" --lib -- -D warnings
+        done
+    done
+}
+
+# The code that a `run` or `with_lock` call site adds to a user's crate.
+step_build_cost() { tests/build-cost/measure; }
+
+step_workflows() {
+    local -x PATH=$PATH:$target/actionlint/bin
+    command -v actionlint >/dev/null || conda_install "$target/actionlint" actionlint
+    install shellcheck
+    actionlint
+}
+
+step_deny() {
+    command -v cargo-deny >/dev/null || cargo install --locked cargo-deny
+    cargo deny --locked check
+}
