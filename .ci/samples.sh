@@ -56,6 +56,7 @@ step_samples() {
     sysroot=$(with_msrv Cargo.toml rustc --print sysroot | tail -n 1)
     local cargo=(env -C "$scratch/sample" PATH="$sysroot/bin:$PATH" cargo --quiet)
 
+    # shellcheck disable=SC2013 # Each line is one word.
     for page in $(grep -rl --include='*.md' '^```rust' README.md docs zk-*/README.md | sort); do
         # The FIPS sample has its own step, because it needs CMake and Go.
         for line in $(awk '/^## / { fips = /FIPS/ } /^```rust/ && !fips { print NR }' "$page"); do
