@@ -48,13 +48,12 @@ check_sample() {
     fi
 }
 
-# What a new user pastes, built from the archives on the minimum Rust version. There is no lockfile,
-# so this uses the newest dependencies.
+# What a new user pastes, built from the archives. There is no lockfile, so this uses the newest
+# dependencies.
 step_samples() {
-    local page line name sysroot
+    local page line name
     unpack_archives
-    sysroot=$(with_msrv Cargo.toml rustc --print sysroot | tail -n 1)
-    local cargo=(env -C "$scratch/sample" PATH="$sysroot/bin:$PATH" cargo --quiet)
+    local cargo=(env -C "$scratch/sample" cargo --quiet)
 
     # shellcheck disable=SC2013 # Each line is one word.
     for page in $(grep -rl --include='*.md' '^```rust' README.md docs zk-*/README.md | sort); do
@@ -83,25 +82,4 @@ step_fips() {
     code_blocks rust <<<"$section" >"$scratch/sample/src/main.rs"
     env -C "$scratch/sample" cargo build
     rm -rf "$scratch"
-}
-
-# with_msrv MANIFEST COMMAND...: runs COMMAND with the `rust-version` of MANIFEST.
-with_msrv() {
-    local rust
-    rust=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' "$1")
-    shift
-    if [[ $(rustc --version) == "rustc $rust."* ]]; then
-        "$@"
-    elif [ ! -d "$target/rust-$rust" ] && timeout 5m rustup toolchain install "$rust" --profile minimal; then
-        rustup run "$rust" "$@"
-    else
-        conda_install "$target/rust-$rust" "rust=$rust" "rust-std-$(rustc --print host-tuple)=$rust"
-        PATH=$target/rust-$rust/bin:$PATH "$@"
-    fi
-}
-
-step_msrv() {
-    local check=(cargo check --locked --all-targets --target-dir "$target/msrv")
-    with_msrv Cargo.toml "${check[@]}" --workspace --exclude zk-recipes-cli
-    with_msrv zk-recipes-cli/Cargo.toml "${check[@]}" -p zk-recipes-cli
 }

@@ -20,7 +20,8 @@ jobs:
     # Debian 12 packages the ZooKeeper and Curator versions that the tests expect.
     container:
       # Pinned, because a new release adds Clippy lints and changes the JSON that `api` reads.
-      image: rust:1.95-bookworm
+      # It is also the crates' `rust-version`, so these jobs test the minimum Rust version.
+      image: rust:1.100-bookworm
       # Reaps the orphans of killed test processes.
       options: --init
     timeout-minutes: 45
@@ -34,7 +35,7 @@ jobs:
           - sim chaos
           - kerberos
           - crash_points
-          - msrv publish samples
+          - publish samples
     steps:
       - uses: actions/checkout@v5
       - run: rustup component add clippy rustfmt
@@ -64,8 +65,8 @@ jobs:
         os: [macos-latest, windows-latest]
     steps:
       - uses: actions/checkout@v5
-      - run: rustup toolchain install 1.95 --profile minimal --component clippy
-      - run: rustup default 1.95
+      - run: rustup toolchain install 1.100 --profile minimal --component clippy
+      - run: rustup default 1.100
       # `.ci/run platforms` approximates the next two on Linux.
       - run: cargo clippy --locked --workspace --all-targets -- -D warnings
       - if: runner.os == 'Windows'

@@ -12,7 +12,7 @@ jobs:
   build:
     runs-on: ubuntu-latest
     # The image determines the oldest glibc that the programs run on.
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v5
@@ -31,7 +31,7 @@ jobs:
   fresh:
     runs-on: ubuntu-latest
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --init
     timeout-minutes: 45
     steps:

@@ -14,7 +14,7 @@ jobs:
     name: ${{ matrix.step }}
     runs-on: ubuntu-latest
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --init
     # `long_soak` takes two hours when it has to confirm growth.
     timeout-minutes: 150

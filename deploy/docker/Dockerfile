@@ -1,5 +1,5 @@
 # Build from the repository's root: docker build -f deploy/docker/Dockerfile -t zk-server:0.1.0 .
-FROM rust:1-bookworm AS build
+FROM rust:1.100-bookworm AS build
 WORKDIR /src
 COPY . .
 RUN cargo build --locked --profile dist -p zk-server-lite -p zk-recipes-cli
