@@ -37,7 +37,7 @@ jobs:
           - crash_points
           - publish samples
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - run: rustup component add clippy rustfmt
       - uses: Swatinem/rust-cache@v2
         with:
@@ -50,7 +50,7 @@ jobs:
     # Until it has passed once.
     continue-on-error: true
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - run: go install github.com/rhysd/actionlint/cmd/actionlint@v1.7.12
       - run: PATH="$PATH:$HOME/go/bin" .ci/run workflows
 
@@ -64,7 +64,7 @@ jobs:
       matrix:
         os: [macos-latest, windows-latest]
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - run: rustup toolchain install 1.100 --profile minimal --component clippy
       - run: rustup default 1.100
       # `.ci/run platforms` approximates the next two on Linux.

@@ -27,10 +27,10 @@ jobs:
           - fuzz
           - deny
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - run: .ci/run ${{ matrix.step }}
       - if: failure() && matrix.step == 'fuzz'
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: fuzz-crashes
           path: zk-proto/fuzz/artifacts

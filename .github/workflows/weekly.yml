@@ -42,6 +42,6 @@ jobs:
           - fips
           - dist
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - run: rustup component add clippy
       - run: .ci/run ${{ matrix.step }}
