@@ -24,6 +24,7 @@ jobs:
       image: rust:1.100-bookworm
       # Reaps the orphans of killed test processes.
       options: --init
+    # At least twice what the longest job needs on two cores, with a cold build.
     timeout-minutes: 45
     strategy:
       fail-fast: false
@@ -47,7 +48,7 @@ jobs:
   workflows:
     runs-on: ubuntu-latest
     timeout-minutes: 10
-    # Until it has passed once.
+    # Advisory, because this job is not tested on GitHub. See RELEASING.md.
     continue-on-error: true
     steps:
       - uses: actions/checkout@v7
@@ -75,7 +76,8 @@ jobs:
           cargo test --locked --workspace --test windows --test programs
           target/debug/lock.exe
           target/debug/ensemble.exe
-      # The README's commands have not run on either yet, and some tests are expected to fail on Windows.
+      # Advisory, because the README's commands are not tested on either system, and some tests are
+      # expected to fail on Windows.
       - continue-on-error: true
         shell: bash
         run: |

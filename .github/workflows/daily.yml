@@ -16,6 +16,8 @@ jobs:
     container:
       image: rust:1.100-bookworm
       options: --init
+    # `soak` is the longest. It starts rounds for 30 minutes, and its last round needs about 17 more
+    # on two cores. The limit also fits a machine that is half as fast.
     timeout-minutes: 90
     strategy:
       fail-fast: false

@@ -13,6 +13,7 @@ jobs:
     runs-on: ubuntu-latest
     # The image determines the oldest glibc that the programs run on.
     container: rust:1.100-bookworm
+    # At least twice what `dist` needs on two cores, with a cold build.
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v7

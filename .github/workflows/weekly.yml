@@ -16,7 +16,8 @@ jobs:
     container:
       image: rust:1.100-bookworm
       options: --init
-    # `long_soak` takes two hours when it has to confirm growth.
+    # `long_soak` takes two hours when it has to confirm growth. Only its build depends on the
+    # machine's speed.
     timeout-minutes: 150
     strategy:
       fail-fast: false
