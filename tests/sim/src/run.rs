@@ -19,26 +19,24 @@ use super::rollout::Rollout;
 use super::scenario::{Scenario, catch_panic, random_crash};
 use super::world::{Layout, Loss};
 
-/// Seeds that exposed bugs in the past.
+/// Seeds that `sim` also runs, unless it has `--seed` or `--bug`. Each is chosen for one case.
 ///
-/// A seed's behavior changes whenever the simulation does, so each bug also has a dedicated test.
+/// A seed's behavior changes whenever the simulation does, so each case also has a dedicated test.
 pub const REGRESSION_SEEDS: &[u64] = &[
-    // The fsync after a log truncation failed, and a power failure restored the truncated entries.
+    // The fsync after a log truncation fails, and a power failure restores the truncated entries.
     1_798_070_064_223,
-    // New transactions were appended after a snapshot. No client had seen the last transaction in
-    // that snapshot.
+    // New transactions are appended after a snapshot whose last transaction no client has seen.
     1_798_071_319_757,
-    // A member that was paused twice received its messages out of order.
+    // A member that is paused twice must receive its messages in order.
     1_798_073_489_946,
-    // A log was truncated at the start of an epoch and was then considered longer than it really
-    // was.
+    // A log that is truncated at the start of an epoch must not count as longer than it is.
     1_798_076_595_490,
-    // A crash interrupted the truncation of two log files, which the checker took for data loss.
+    // A crash interrupts the truncation of two log files. The checker must not report data loss.
     1_798_500_005_953,
-    // A member took a snapshot after its last write, so losing only its log lost no transaction.
+    // A member takes a snapshot after its last write, so losing only its log loses no transaction.
     3_048_457_763_658,
-    // A wiped member crashed during its sync. The simulator took it for recovered, and wiped a
-    // second disk of three.
+    // A wiped member crashes during its sync. It has not recovered, so the simulator must not wipe
+    // a second disk of three.
     13_239_838_310,
 ];
 
