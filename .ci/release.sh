@@ -63,8 +63,8 @@ step_dist() {
     (cd "$out" && sha256sum -- *.tar.gz >SHA256SUMS)
 }
 
-# The README's two commands as a new user runs them: in a source archive of HEAD, with an empty Cargo
-# home, and not as root. PATH has only Rust, the C compiler, `sh` and coreutils.
+# The README's two commands as a new user runs them: in a source archive of HEAD, with an empty
+# Cargo home, and not as root. PATH has only Rust, the C compiler, `sh` and coreutils.
 step_fresh() {
     local commands command variable began durations=''
     local config=${CARGO_HOME:-$HOME/.cargo}/config.toml

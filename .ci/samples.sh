@@ -23,8 +23,8 @@ paste_manifest() {
         }' >"$scratch/sample/Cargo.toml"
 }
 
-# check_sample PAGE LINE CARGO...: compiles the Rust block that this line opens, on its own, with the
-# dependencies that the page has named up to there. The README and the guide have the README's
+# check_sample PAGE LINE CARGO...: compiles the Rust block that this line opens, on its own, with
+# the dependencies that the page has named up to there. The README and the guide have the README's
 # manifest too.
 check_sample() {
     local page=$1 line=$2 markdown code

@@ -56,7 +56,8 @@ step_aws_lc() {
 # The procedures of the operations guides, with kazoo and our client as lock holders.
 step_procedures() { RUST_TEST_THREADS=4 test_on embedded --test interop -- operations_guides::; }
 
-# Lock holders on slow and stalling networks and on frozen servers, beside Curator's. See docs/sessions.md.
+# Lock holders on slow and stalling networks and on frozen servers, beside Curator's.
+# docs/performance.md has the results for the networks.
 step_slow_networks() {
     test_on embedded --test interop -- slow_networks --nocapture
     test_on embedded --test interop -- frozen_servers:: --nocapture
@@ -84,7 +85,8 @@ install_release() {
 newest=$target/apache/3.9.5
 step_jars() { install_release 3.9.5 4.3.0; }
 
-# The SDK on the oldest and newest supported ZooKeeper, and the interoperability tests on the newest.
+# The SDK on the oldest and newest supported ZooKeeper, and the interoperability tests on the
+# newest.
 step_apache_releases() {
     step_jars
     install_release 3.6.3 3.5.3

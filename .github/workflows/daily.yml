@@ -1,4 +1,5 @@
-# Checks that can fail without a change: random seeds, fuzzing and new advisories. They gate nothing.
+# Checks that can fail without a change: random seeds, fuzzing and new advisories. They gate
+# nothing.
 name: Daily
 
 on:
