@@ -1,4 +1,4 @@
-//! The README's test. As a doctest, it would be neither compiled nor run.
+//! The test in `docs/getting-started.md`. As a doctest, it would be neither compiled nor run.
 
 use std::error::Error;
 
@@ -40,9 +40,10 @@ async fn partitioned_leader_stops_before_successor_starts() -> Result<(), Box<dy
 }
 
 #[test]
-fn readme_shows_this_test() {
-    let readme = include_str!("../../../README.md");
-    let (_, rest) = readme.split_once("```rust\n").unwrap();
+fn guide_shows_this_test() {
+    let guide = include_str!("../../../docs/getting-started.md");
+    let (_, section) = guide.split_once("## Testing a network partition").unwrap();
+    let (_, rest) = section.split_once("```rust\n").unwrap();
     let (sample, _) = rest.split_once("```").unwrap();
     assert!(sample.contains("#[tokio::test"), "{sample}");
     assert!(include_str!("readme.rs").contains(sample), "{sample}");
