@@ -161,25 +161,16 @@
 //! writes, but it can miss a write that has already returned on another client. If the servers use
 //! local sessions, it can also miss what the client's expired session wrote or read.
 //!
-//! Calls that wait for their turn or skip a write do not act on such a read. Locks and elections
-//! read after their own write. Other calls commit a *no-op*, a transaction that changes nothing but
-//! that every member logs:
+//! Calls that wait for their turn or skip a write do not act on such a read. They read after a
+//! write of their own, or after a *no-op*, a transaction that changes nothing but that every member
+//! logs. A [sync](zk_client::Client::sync) is weaker: on Apache ZooKeeper it involves no quorum, so
+//! it can miss a write if the leader is busy or has just been replaced. The guide
+//! [lists what each call sees][stale reads].
 //!
-//! * Recovery after a lost reply or a cancellation, a persistent node's cleanup,
-//!   [`DistributedBarrier::wait`], an id queue's `remove`, a cache's `sync` and a configuration's
-//!   `fetch_latest` commit one before they read.
-//! * Updates, deletes, a queue's [`is_empty`](DistributedQueue::is_empty) and a transaction
-//!   coordinator's `resume` commit one and read again before they return a negative result, such as
-//!   that a comparison failed or that there is nothing to delete.
-//!
-//! A coordinator's `unfinished` and the status of jobs and partitions only
-//! [sync](zk_client::Client::sync). On Apache ZooKeeper, a sync involves no quorum, so it can miss
-//! a write if the leader is busy or has just been replaced.
-//!
-//! Plain queries, such as `get`, `peek`, `leader` and `participants`, do neither, and their
-//! documentation says so. If such a read must not be stale, first commit a
-//! [`multi`](zk_client::Client::multi) on the same client. It can consist of a single `check`. A
-//! cache or configuration reads from memory, so call its `sync` or `fetch_latest` instead.
+//! Plain queries, such as `get` and `peek`, can be stale, and their documentation says so. If such
+//! a read must not be stale, first commit a [`multi`](zk_client::Client::multi) on the same client.
+//! It can consist of a single `check`. A cache or configuration reads from memory, so call its
+//! `sync` or `fetch_latest` instead.
 //!
 //! # Cancellation
 //!
@@ -215,6 +206,7 @@
 //!
 #![doc = concat!("[stability]: ", env!("CARGO_PKG_REPOSITORY"), "/blob/v", env!("CARGO_PKG_VERSION"), "/docs/stability.md")]
 #![doc = concat!("[guide]: ", env!("CARGO_PKG_REPOSITORY"), "/blob/v", env!("CARGO_PKG_VERSION"), "/docs/README.md")]
+#![doc = concat!("[stale reads]: ", env!("CARGO_PKG_REPOSITORY"), "/blob/v", env!("CARGO_PKG_VERSION"), "/docs/sessions.md#stale-reads")]
 #![doc = concat!("[monitoring guide]: ", env!("CARGO_PKG_REPOSITORY"), "/blob/v", env!("CARGO_PKG_VERSION"), "/docs/operations/monitoring.md")]
 #![doc = concat!("[service example]: ", env!("CARGO_PKG_REPOSITORY"), "/blob/v", env!("CARGO_PKG_VERSION"), "/examples/src/bin/service.rs")]
 #![warn(missing_debug_implementations)]
