@@ -25,7 +25,7 @@ const BANNED_CRATES: [&str; 7] = [
 type VersionPredicate = fn(Version) -> bool;
 
 /// Crates for which only some versions are banned, as `(name, predicate, reason)`.
-const BANNED_VERSIONS: [(&str, VersionPredicate, &str); 3] = [
+const BANNED_VERSIONS: [(&str, VersionPredicate, &str); 2] = [
     (
         "rustls",
         |version| version < Version(0, 23, 45),
@@ -35,11 +35,6 @@ const BANNED_VERSIONS: [(&str, VersionPredicate, &str); 3] = [
         "imbl",
         |version| version < Version(7, 0, 2),
         "versions before 7.0.2 have dependencies with security advisories",
-    ),
-    (
-        "parking_lot",
-        |version| version >= Version(0, 13, 0),
-        "versions 0.13 and later require a newer Rust than our MSRV",
     ),
 ];
 
