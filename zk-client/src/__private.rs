@@ -6,6 +6,7 @@ use std::error::Error as StdError;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use zk_proto::session::SessionPassword;
@@ -24,7 +25,7 @@ use crate::liveness::Liveness;
 use crate::ops::chroot::check_chroot;
 use crate::ops::commit_noop;
 use crate::ops::delete::NodeIdentity;
-pub use crate::ops::{BoxFuture, protected};
+pub use crate::ops::protected;
 use crate::retry::RetryMode;
 pub use crate::retry::tracker::RetryTracker;
 use crate::sync::Mutex;
@@ -36,7 +37,7 @@ use crate::{BackgroundError, Client, Error, ErrorKind, EventKind, Host, Outcome,
 pub(crate) type Extensions = Mutex<BTreeMap<TypeId, Arc<dyn Any + Send + Sync>>>;
 
 /// One attempt of a [cleanup](ClientExt::clean_up).
-pub type CleanupFuture = BoxFuture<'static, Result<(), Error>>;
+pub(crate) type CleanupFuture = BoxFuture<'static, Result<(), Error>>;
 
 /// Creates a [`Gap`](EventKind::Gap) event for `path`.
 pub fn gap_event(path: ZPathBuf) -> WatchedEvent {

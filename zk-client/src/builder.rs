@@ -7,6 +7,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -35,8 +36,8 @@ use crate::health::SessionMonitor;
 use crate::hosts::ensemble;
 use crate::hosts::{ConnectString, Host};
 use crate::liveness::Liveness;
+use crate::ops::IntoData;
 use crate::ops::chroot::check_chroot;
-use crate::ops::{BoxFuture, IntoData};
 use crate::retry::{Retry, RetryMode};
 use crate::security::{ConfigError, SaslConfig};
 use crate::session::{SessionState, StateHistory};

@@ -8,6 +8,7 @@ use std::sync::{Arc, Weak};
 use std::task::Waker;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -28,7 +29,7 @@ use crate::error_context::ErrorContext;
 use crate::health::SessionMonitor;
 use crate::hosts::Host;
 use crate::liveness::{Liveness, read_consistent};
-use crate::ops::{BoxFuture, IntoData};
+use crate::ops::IntoData;
 use crate::retry::RetryBudget;
 use crate::session::{SessionState, StateChanges, StateHistory};
 use crate::sync::Mutex;

@@ -4,7 +4,8 @@ use std::any::Any;
 use std::error::Error;
 use std::sync::Arc;
 
-use zk_client::__private::{BoxFuture, describe_chain};
+use futures_util::future::BoxFuture;
+use zk_client::__private::describe_chain;
 
 use crate::sync::Mutex;
 

@@ -13,6 +13,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, Waker, ready};
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use tokio::sync::TryAcquireError;
 use tokio::task::coop;
 use tokio::time::Instant;
@@ -21,7 +22,6 @@ use zk_proto::jute::{Decode, Encode, Reader};
 use zk_proto::session::{PathRequest, PathWatchRequest};
 use zk_proto::{CreateMode, ErrorCode, OpCode, SessionId, ZPathBuf, Zxid};
 
-use super::BoxFuture;
 use crate::client::Client;
 use crate::core::WatchKind;
 use crate::driver::mailbox::{RawReply, Registration};

@@ -13,7 +13,8 @@ use std::task::{Context, Poll, ready};
 
 use sync_wrapper::SyncWrapper;
 
-use super::BoxFuture;
+use futures_util::future::BoxFuture;
+
 use crate::error::Error;
 
 /// The progress of a builder that is polled as a future.

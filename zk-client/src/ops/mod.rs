@@ -38,8 +38,6 @@ mod path;
 pub mod protected;
 mod watch;
 
-use std::pin::Pin;
-
 pub use acl::{AclList, GetAcl, SetAcl};
 pub use admin::{Identity, Reconfig, WatcherType};
 pub use children::{Children, GetChildren};
@@ -59,9 +57,6 @@ pub(crate) use noop_commit::commit_noop;
 pub(crate) use parents::make_path;
 
 use crate::client::Client;
-
-/// A boxed future that can be sent to another thread.
-pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Joins `parent` and `name` into a path.
 ///

@@ -8,7 +8,7 @@
 use uuid::Uuid;
 
 /// Length of the protection prefix: `_c_`, a 36-character UUID and `-`.
-pub const PREFIX_LEN: usize = 40;
+pub(crate) const PREFIX_LEN: usize = 40;
 const PROTECTED_PREFIX: &str = "_c_";
 
 /// Returns a random (version 4) UUID for a node name.
@@ -22,7 +22,7 @@ pub fn random_id() -> Uuid {
 }
 
 /// Returns the protection prefix `_c_<uuid>-` for the given UUID.
-pub fn prefix(id: Uuid) -> String {
+pub(crate) fn prefix(id: Uuid) -> String {
     let mut text = [0; PREFIX_LEN];
     [
         PROTECTED_PREFIX,
@@ -70,7 +70,7 @@ pub fn normalize(name: &str) -> &str {
 /// Several children can match if a sequential create was retried after it had succeeded. In that
 /// case, this returns the name with the lowest sequence number, which is the node that recipes use.
 /// The order of `children` does not matter.
-pub fn find<'a>(id: Uuid, children: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+pub(crate) fn find<'a>(id: Uuid, children: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let prefix = prefix(id);
     children
         .into_iter()

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use tokio::sync::{Notify, watch};
 use tokio::task::coop;
-use zk_client::__private::{BoxFuture, ClientExt as _};
+use zk_client::__private::ClientExt as _;
 use zk_client::{Client, IntoPath, Outcome, ZPath, ZPathBuf};
 
 use super::wait_deleted;

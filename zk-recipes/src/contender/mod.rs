@@ -49,8 +49,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::OptionFuture;
-use zk_client::__private::BoxFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use zk_client::{CreateMode, EventKind};
 use zk_proto::{SessionId, ZPath};
 

@@ -3,9 +3,9 @@
 use std::fmt;
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use zk_client::__private::BoxFuture;
 use zk_client::{Client, ZPath};
 
 use super::instance::{self, ServiceInstance};

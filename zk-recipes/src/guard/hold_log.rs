@@ -7,8 +7,9 @@ use std::fmt::Write as _;
 use std::panic::Location;
 use std::sync::{Arc, OnceLock};
 
+use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
-use zk_client::__private::{BoxFuture, ClientExt as _};
+use zk_client::__private::ClientExt as _;
 use zk_client::Client;
 use zk_proto::SessionId;
 

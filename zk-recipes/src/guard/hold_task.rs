@@ -9,9 +9,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::OptionFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use tokio::sync::watch;
-use zk_client::__private::{BoxFuture, ClientExt as _};
+use zk_client::__private::ClientExt as _;
 use zk_client::{Client, Error, ErrorKind, EventKind, NodeData, OneshotWatch, QuorumHeartbeat};
 use zk_proto::{ErrorCode, Stat, ZPathBuf};
 

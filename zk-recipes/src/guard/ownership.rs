@@ -3,11 +3,10 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use tokio::task::coop;
 use tokio::time::timeout;
 use tracing::{Span, info_span};
-use zk_client::__private::BoxFuture;
 use zk_client::{Client, Multi};
 use zk_proto::{SessionId, ZPath};
 

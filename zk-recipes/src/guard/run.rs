@@ -13,9 +13,10 @@
 use std::pin::pin;
 use std::task::{Context, Poll, ready};
 
+use futures_util::future::BoxFuture;
 use tokio::task::coop;
 use tracing::Span;
-use zk_client::__private::{BoxFuture, ClientExt as _, WorkGuard};
+use zk_client::__private::{ClientExt as _, WorkGuard};
 #[cfg(doc)]
 use zk_client::Client;
 use zk_client::{CloseGuard, Outcome};

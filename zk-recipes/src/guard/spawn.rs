@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use zk_client::__private::BoxFuture;
+use futures_util::future::BoxFuture;
 #[cfg(doc)]
 use zk_client::Client;
 use zk_client::Outcome;

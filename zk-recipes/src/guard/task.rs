@@ -6,8 +6,8 @@ use std::any::Any;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use futures_util::future::BoxFuture;
 use tokio::task::JoinHandle;
-use zk_client::__private::BoxFuture;
 use zk_client::Outcome;
 
 #[cfg(doc)]

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::task::coop;
 use tokio_util::sync::{CancellationToken, DropGuard};
-use zk_client::__private::BoxFuture;
 use zk_client::ZPathBuf;
 
 use super::candidate::RunWatcher;

@@ -12,9 +12,10 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
-use zk_client::__private::{BoxFuture, ClientExt as _};
+use zk_client::__private::ClientExt as _;
 use zk_client::{Client, Multi, Outcome};
 
 use super::active_term::ActiveTerm;

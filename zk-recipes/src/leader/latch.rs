@@ -7,10 +7,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::OptionFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use tokio::sync::watch;
 use tokio::task::coop;
-use zk_client::__private::BoxFuture;
 use zk_client::{Client, IntoPath};
 
 use super::LeaderState;

@@ -16,11 +16,11 @@ use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::task::coop;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use zk_client::__private::BoxFuture;
 use zk_client::{Client, IntoPath};
 
 use super::LeaderState;

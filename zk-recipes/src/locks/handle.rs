@@ -7,8 +7,8 @@ use std::marker::PhantomData;
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::task::coop;
-use zk_client::__private::BoxFuture;
 
 use super::lock::{QueueLock, WaitMode};
 use crate::error::Error;

@@ -16,7 +16,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use zk_client::__private::BoxFuture;
+use futures_util::future::BoxFuture;
 use zk_client::{Client, CreateMode};
 use zk_proto::{ZPath, ZPathBuf};
 

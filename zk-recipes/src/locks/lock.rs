@@ -19,8 +19,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::task::coop;
-use zk_client::__private::BoxFuture;
 use zk_client::Outcome;
 use zk_proto::ZPath;
 

@@ -10,9 +10,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::timeout;
-use zk_client::__private::BoxFuture;
 
 use crate::error::Error;
 use crate::guard::hold_log::HoldLog;

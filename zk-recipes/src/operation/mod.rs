@@ -12,11 +12,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use pin_project_lite::pin_project;
 use tokio::sync::watch;
 use tokio::task::coop;
 use tokio::time::Instant;
-use zk_client::__private::{BoxFuture, RetryTracker};
+use zk_client::__private::RetryTracker;
 use zk_client::{Client, Outcome};
 
 use crate::error::{Error, ErrorKind};

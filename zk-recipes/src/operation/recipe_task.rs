@@ -1,8 +1,8 @@
 //! The task of a recipe that runs until it is shut down.
 
+use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
-use zk_client::__private::BoxFuture;
 use zk_client::{Client, Outcome, ZPathBuf};
 
 use super::{Operation, task_result};

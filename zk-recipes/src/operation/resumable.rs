@@ -8,8 +8,8 @@ use std::fmt;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use futures_util::future::BoxFuture;
 use tokio::sync::Notify;
-use zk_client::__private::BoxFuture;
 
 use crate::sync::Mutex;
 

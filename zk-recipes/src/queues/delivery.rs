@@ -8,10 +8,10 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use futures_util::future::{FutureExt as _, maybe_done};
+use futures_util::future::{BoxFuture, FutureExt as _, maybe_done};
 use tokio::task::coop;
 use tracing::{Instrument as _, Span};
-use zk_client::__private::{BoxFuture, ClientExt as _, PendingItems};
+use zk_client::__private::{ClientExt as _, PendingItems};
 use zk_client::{Outcome, ZPath, ZPathBuf};
 
 use super::claim::{Claim, MoveTarget, REDELIVERY_HINT};

@@ -7,8 +7,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use pin_project_lite::pin_project;
-use zk_client::__private::BoxFuture;
 
 use super::capacity::blocked_error;
 use super::serializer::{IntoItem, Serializer};

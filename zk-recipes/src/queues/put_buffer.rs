@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
-use zk_client::__private::{BoxFuture, ClientExt as _, PendingItems};
+use zk_client::__private::{ClientExt as _, PendingItems};
 use zk_client::Outcome;
 
 use super::capacity::{blocked_error, no_room};

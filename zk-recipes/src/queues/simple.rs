@@ -12,10 +12,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::task::coop;
 use tokio::time::Instant;
-use zk_client::__private::BoxFuture;
 use zk_client::{Client, EventKind, IntoPath, Outcome, ZPath};
 
 use self::key_cache::{KeyCache, Refill};

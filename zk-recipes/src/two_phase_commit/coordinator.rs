@@ -5,11 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::OptionFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use tokio::sync::Mutex;
 use tokio::task::coop;
 use tokio::time::Instant;
-use zk_client::__private::BoxFuture;
 use zk_client::__private::protected::random_id;
 use zk_client::{Client, IntoData, IntoPath, ZPath};
 

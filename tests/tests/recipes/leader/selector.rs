@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use testkit::cancel::drop_after;
 use testkit::proxy::Direction;
 use testkit::wait::{WAIT_TIMEOUT, with_timeout};
@@ -13,7 +14,6 @@ use tests::recipe_support::leader::new_selector;
 use tests::recipe_support::{assert_kind, ended, fails, ok, setup, wait_for};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
-use zk_client::__private::BoxFuture;
 use zk_client::Client;
 use zk_recipes::error::ElectionError;
 use zk_recipes::guard::{GuardWatcher, LockState, LossReason};

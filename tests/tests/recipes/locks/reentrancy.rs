@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
+use futures_util::future::{BoxFuture, try_join_all};
 use testkit::cancel::{drop_after, is_pending};
 use testkit::wait::{WAIT_TIMEOUT, with_timeout};
 use tests::recipe::spawn_queued;
@@ -15,7 +15,6 @@ use tokio::runtime::Handle;
 use tokio::sync::Barrier;
 use tokio::sync::oneshot::{self, Sender};
 use tokio::task::yield_now;
-use zk_client::__private::BoxFuture;
 use zk_client::{Client, OpCode, Outcome};
 use zk_recipes::error::LockError;
 use zk_recipes::locks::{

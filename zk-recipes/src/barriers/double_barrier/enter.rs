@@ -21,9 +21,9 @@
 //! round that kazoo or Curator opens.
 
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use tokio::task::coop;
 use tokio::time::sleep_until;
-use zk_client::__private::BoxFuture;
 use zk_client::{EventKind, MultiError, NodeData, OneshotWatch, Outcome, WatchedEvent};
 use zk_proto::{Stat, Zxid};
 

@@ -1,6 +1,6 @@
 //! Leaving a double barrier, and deleting `ready` at the end of a round.
 
-use zk_client::__private::BoxFuture;
+use futures_util::future::BoxFuture;
 use zk_client::{Outcome, ZPath, ZPathBuf};
 
 use super::{DoubleBarrierGuard, Listing, READY_NODE};

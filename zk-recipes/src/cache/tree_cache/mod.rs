@@ -19,8 +19,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot, watch};
-use zk_client::__private::BoxFuture;
 use zk_client::{Client, ZPathBuf};
 
 use self::task::CacheTask;

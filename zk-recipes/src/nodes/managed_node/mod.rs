@@ -31,9 +31,9 @@ use std::collections::VecDeque;
 use std::sync::Weak;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use tokio::sync::{oneshot, watch};
 use tokio::task::coop;
-use zk_client::__private::BoxFuture;
 use zk_client::{Client, Outcome, ZPathBuf};
 
 pub(crate) use self::ownership::NodeKind;

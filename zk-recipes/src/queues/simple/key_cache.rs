@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
-use futures_util::future::Shared;
-use zk_client::__private::BoxFuture;
+use futures_util::future::{BoxFuture, Shared};
 use zk_client::Zxid;
 
 use crate::error::Error;

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::watch;
+use zk_client::__private::ClientExt as _;
 use zk_client::__private::protected::random_id;
-use zk_client::__private::{CleanupFuture, ClientExt as _};
 use zk_client::Client;
 use zk_proto::{SessionId, ZPath, ZPathBuf, Zxid};
 
@@ -89,7 +90,10 @@ async fn delete_twice(
 }
 
 /// Most creates that get no reply never commit, and a read costs the ensemble less than a delete.
-fn delete_if_exists(client: Client, path: ZPathBuf) -> CleanupFuture {
+fn delete_if_exists(
+    client: Client,
+    path: ZPathBuf,
+) -> BoxFuture<'static, Result<(), zk_client::Error>> {
     Box::pin(async move {
         match client.exists(&path).send().await {
             Ok(None) => {}

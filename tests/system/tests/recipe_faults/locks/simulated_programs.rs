@@ -8,13 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fastrand::Rng;
-use futures_util::future::try_join_all;
+use futures_util::future::{BoxFuture, try_join_all};
 use futures_util::{StreamExt as _, stream};
 use testkit::sync::Mutex;
 use tests::recipe_fixture::LONG_SESSION;
 use tests::server::TestServer;
 use tokio::time::{sleep, timeout};
-use zk_client::__private::BoxFuture;
 use zk_recipes::locks::{
     InterProcessMultiLock, InterProcessReadWriteLock, InterProcessSemaphoreMutex, KeyedMutex,
 };
