@@ -31,7 +31,9 @@ pub use crate::retry::tracker::RetryTracker;
 use crate::sync::Mutex;
 use crate::view::View;
 pub use crate::wall_clock::default_wall_clock;
-use crate::{BackgroundError, Client, Error, ErrorKind, EventKind, Host, Outcome, WatchedEvent};
+use crate::{
+    BackgroundError, Client, Error, ErrorKind, EventKind, Host, Multi, Outcome, WatchedEvent,
+};
 
 /// State that recipes share through a client: at most one value of each type.
 pub(crate) type Extensions = Mutex<BTreeMap<TypeId, Arc<dyn Any + Send + Sync>>>;
@@ -51,6 +53,11 @@ pub fn gap_event(path: ZPathBuf) -> WatchedEvent {
 /// Replaces the outcome of a request that was one step of a larger operation.
 pub fn with_outcome(error: Error, outcome: Outcome) -> Error {
     error.with_outcome(outcome)
+}
+
+/// Makes the checks in `multi` its [fence](crate::MultiError::is_fenced).
+pub fn end_fence(multi: &mut Multi<'_>) {
+    multi.end_fence();
 }
 
 /// The options of `ClientBuilder` that make tests reproducible.

@@ -70,6 +70,8 @@ pub enum ErrorKind {
     /// The session expired before the reply arrived.
     #[doc(alias("SessionExpiredException", "SessionExpiredError"))]
     SessionExpired,
+    /// The server rejected a [fenced](Error::is_fenced) multi, because the holder's node is gone.
+    Fenced,
     /// A server or the KDC rejected the client's credentials, or a server requires credentials and
     /// the client has none. The client can no longer be used.
     #[doc(alias("AuthFailedException", "AuthFailedError"))]
@@ -203,6 +205,8 @@ struct ErrorInner {
     permanent: bool,
     /// The zero-based index of the failed operation in a multi, and the total operation count.
     multi_position: Option<(usize, usize)>,
+    /// Whether a fenced multi failed because its sender has lost ownership.
+    is_fenced: bool,
     hints: Hints,
     /// The I/O error that ended the connection or the latest connection attempt.
     io_cause: Option<Arc<io::Error>>,
@@ -311,6 +315,12 @@ impl Error {
         self.code() == Some(ErrorCode::NO_AUTH)
     }
 
+    /// Returns true if a fenced multi failed because its sender has lost ownership. See
+    /// [`MultiError::is_fenced`](crate::MultiError::is_fenced).
+    pub fn is_fenced(&self) -> bool {
+        self.0.is_fenced
+    }
+
     /// Returns true if the failure is temporary and the same operation may succeed later.
     ///
     /// As in Curator, the transient errors are connection loss, an unreachable ensemble, an expired
@@ -378,6 +388,7 @@ impl Error {
             reason: None,
             permanent: false,
             multi_position: None,
+            is_fenced: false,
             hints: Hints::default(),
             io_cause: None,
         }))
@@ -400,6 +411,24 @@ impl Error {
     /// number of operations.
     pub(crate) fn with_multi_position(mut self, index: usize, count: usize) -> Self {
         self.0.multi_position = Some((index, count));
+        self
+    }
+
+    /// Marks the error of a multi that `node` fences, if it proves that ownership is lost.
+    ///
+    /// `is_from_fence` says whether the operation that failed is one of the fence's checks.
+    pub(crate) fn with_fence(mut self, node: &str, is_from_fence: bool) -> Self {
+        match self.0.kind {
+            ErrorKind::Server(ErrorCode::NO_NODE | ErrorCode::BAD_VERSION) if is_from_fence => {
+                self.0.kind = ErrorKind::Fenced;
+            }
+            ErrorKind::SessionExpired | ErrorKind::Server(ErrorCode::SESSION_EXPIRED) => {
+                self.0.path = Some(node.to_owned());
+                self.0.permanent = true;
+            }
+            _ => return self,
+        }
+        self.0.is_fenced = true;
         self
     }
 

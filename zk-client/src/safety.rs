@@ -33,16 +33,23 @@ const RESERVE_DIVISOR: u32 = 3;
 ///
 /// use zk_client::CreateMode;
 ///
-/// let node = client.create("/owner", "").mode(CreateMode::Ephemeral).await?;
+/// let create = client.create("/owner-", "").mode(CreateMode::EphemeralSequential);
+/// let node = create.protected().await?;
 /// let session = node.stat.ephemeral_owner;
 /// // In this view, `safe_for` stays zero once the session has ended.
 /// let owner = client.with_session(session);
 /// let _heartbeat = owner.quorum_heartbeat();
 /// owner.wait_until_safe(session).await;
+/// // The heartbeat covers only the session. Another client can still delete the node.
+/// let (stat, mut changed) = owner.exists(&node.path).watch().await?;
 ///
 /// let mut steps = 0;
-/// while steps < 10 && owner.safe_for() > Duration::from_secs(1) {
-///     steps += 1; // Work that takes less than a second.
+/// while steps < 10 && stat.is_some() && owner.safe_for() > Duration::from_secs(1) {
+///     tokio::select! {
+///         biased;
+///         _ = &mut changed => break,
+///         () = async { /* Work that takes less than a second. */ } => steps += 1,
+///     }
 /// }
 /// assert_eq!(steps, 10);
 /// # Ok(()) }
@@ -98,12 +105,11 @@ impl Client {
     /// session share the same heartbeats.
     ///
     /// The client sends a heartbeat only when `safe_for` has dropped to half the session timeout.
-    /// Expect at most about a dozen heartbeats per session timeout. No heartbeats are sent while
-    /// the application's own writes keep extending the deadline.
+    /// No heartbeats are sent while the application's own writes keep extending the deadline.
     ///
-    /// Each heartbeat adds about 100 bytes to every server's transaction log, so set
-    /// `autopurge.purgeInterval` on the servers, or
-    /// [disable heartbeats](crate::ClientBuilder::without_quorum_heartbeat).
+    /// Each heartbeat grows every server's transaction log, so set `autopurge.purgeInterval` on the
+    /// servers, or [disable heartbeats](crate::ClientBuilder::without_quorum_heartbeat). The
+    /// deployment guide has their cost.
     pub fn quorum_heartbeat(&self) -> QuorumHeartbeat {
         let shared = self.shared();
         if shared.liveness.add_holder() {

@@ -269,6 +269,10 @@ impl fmt::Display for Error {
             ErrorKind::ConnectionLost => f.write_str(": connection lost"),
             ErrorKind::Unreachable(reason) => write!(f, ": {reason}"),
             ErrorKind::SessionExpired => f.write_str(": session expired"),
+            ErrorKind::Fenced => f.write_str(
+                ": the holder's node is gone, so ownership is lost and the multi changed nothing; \
+                 stop the work that it protected",
+            ),
             ErrorKind::AuthFailed => f.write_str(
                 ": authentication failed (AuthFailed) and the client is no longer usable; create a \
                  new client with valid credentials",

@@ -7,6 +7,7 @@
 //! See the `multi_results` module for the result types.
 
 use std::time::Duration;
+use std::{mem, thread};
 
 use bytes::Bytes;
 use zk_proto::session::{
@@ -50,13 +51,37 @@ use crate::view::SchemaAction;
 /// println!("created {}, counter at version {}", results[job].path, results[counter].version);
 /// # Ok(()) }
 /// ```
+///
+/// Nothing is sent until [`commit`](Self::commit). Dropping a multi that has writes logs a warning.
 #[derive(Debug)]
 #[must_use = "a multi does nothing until it is committed"]
 #[doc(alias("TransactionRequest", "Transaction", "CuratorTransaction"))]
 pub struct Multi<'c> {
     client: &'c Client,
     id: u64,
-    ops: Vec<PendingOp>,
+    ops: Uncommitted,
+    /// The number of leading checks that make up a fence.
+    fence_checks: usize,
+}
+
+/// The operations of a multi, which log a warning if they are dropped.
+///
+/// The compiler cannot warn about `client.multi().create(..);`, because `#[must_use]` on the
+/// operation's builder would also flag `multi.create(..);`.
+#[derive(Debug, Default)]
+struct Uncommitted(Vec<PendingOp>);
+
+impl Drop for Uncommitted {
+    fn drop(&mut self) {
+        if let Some(write) = self.0.iter().find(|op| op.is_write())
+            && !thread::panicking()
+        {
+            tracing::warn!(
+                path = write.path,
+                "a multi was dropped without being committed, so its writes were not sent"
+            );
+        }
+    }
 }
 
 /// An operation that has not been validated yet. Fields that do not apply to `kind` are ignored.
@@ -84,6 +109,10 @@ impl PendingOp {
             OpKind::Create => ViewPath::for_create(client, self.op(), path, self.options.mode),
             _ => ViewPath::new(client, self.op(), path),
         }
+    }
+
+    fn is_write(&self) -> bool {
+        !matches!(self.kind, OpKind::Check)
     }
 
     fn op(&self) -> OpCode {
@@ -209,8 +238,14 @@ impl<'c> Multi<'c> {
         Self {
             client,
             id: next_id(),
-            ops: Vec::new(),
+            ops: Uncommitted::default(),
+            fence_checks: 0,
         }
+    }
+
+    /// Makes the checks that were added so far the multi's [fence](MultiError::is_fenced).
+    pub(crate) fn end_fence(&mut self) {
+        self.fence_checks = self.len();
     }
 
     fn add<'p, T>(
@@ -219,26 +254,25 @@ impl<'c> Multi<'c> {
         path: impl IntoPath<'p>,
         data: Bytes,
     ) -> (&mut PendingOp, Handle<T>) {
-        let handle = Handle::new(self.id, self.ops.len());
-        self.ops.push(PendingOp {
+        let handle = Handle::new(self.id, self.len());
+        let op = self.ops.0.push_mut(PendingOp {
             kind,
             path: path.into_path().into_owned(),
             data,
             version: ANY_VERSION,
             options: CreateOptions::default(),
         });
-        let op = self.ops.last_mut().expect("an operation was just pushed");
         (op, handle)
     }
 
     /// Returns the number of operations.
     pub fn len(&self) -> usize {
-        self.ops.len()
+        self.ops.0.len()
     }
 
     /// Returns `true` if there are no operations. An empty multi succeeds and changes nothing.
     pub fn is_empty(&self) -> bool {
-        self.ops.is_empty()
+        self.ops.0.is_empty()
     }
 
     /// Returns a function that wraps an error for which no single operation is to blame.
@@ -298,9 +332,23 @@ impl<'c> Multi<'c> {
     /// Once the future has been polled, the transaction may be applied (in full) even if the future
     /// is dropped. To detect this, create a uniquely named node in the transaction and check
     /// whether it exists.
-    pub async fn commit(self) -> Result<MultiResults, MultiError> {
+    pub async fn commit(mut self) -> Result<MultiResults, MultiError> {
+        let ops = mem::take(&mut self.ops.0);
+        let fence = &ops[..self.fence_checks];
+        self.send(&ops).await.map_err(|mut failure| {
+            if let Some(check) = fence.first() {
+                let is_from_fence = failure
+                    .failed_index
+                    .is_some_and(|index| index < fence.len());
+                failure.error = failure.error.with_fence(&check.path, is_from_fence);
+            }
+            failure
+        })
+    }
+
+    async fn send(&self, ops: &[PendingOp]) -> Result<MultiResults, MultiError> {
         let request_error = self.request_error();
-        let Self { client, id, ops } = self;
+        let Self { client, id, .. } = *self;
         let op_error = |index: usize, error: Error, codes| MultiError {
             id,
             error: error.with_multi_position(index, ops.len()),
@@ -319,7 +367,7 @@ impl<'c> Multi<'c> {
         }
         let request = MultiRequest { ops: requests };
         // A multi that contains only checks has no side effects, so it is always safe to retry.
-        let has_writes = ops.iter().any(|op| !matches!(op.kind, OpKind::Check));
+        let has_writes = ops.iter().any(PendingOp::is_write);
         let retry_when = RetryWhen::for_write(!has_writes);
         let call = Call::new(client, OpCode::MULTI, None).retry_when(retry_when);
         let reply = call.send(&request).await.map_err(request_error)?;
@@ -334,7 +382,7 @@ impl<'c> Multi<'c> {
             let error = client.add_error_hints(error).await;
             return Err(op_error(index, error, codes));
         }
-        let results = decode_results(client, &ops, response).map_err(request_error)?;
+        let results = decode_results(client, ops, response).map_err(request_error)?;
         Ok(MultiResults {
             id,
             results,

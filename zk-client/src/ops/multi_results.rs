@@ -231,6 +231,19 @@ impl MultiError {
         self.error.code()
     }
 
+    /// Returns true if the multi was fenced by a lock, leadership or claim that is now lost.
+    ///
+    /// Such a multi comes from `fenced_multi` in `zk-recipes`. Either the server rejected it because
+    /// the holder's node is gone, or the holder's session has expired. Neither counts as
+    /// [`is_no_node`](Self::is_no_node) or [`is_bad_version`](Self::is_bad_version), which are about
+    /// your own operations.
+    ///
+    /// If the session expired while the multi was in flight, the [`outcome`](Self::outcome) is
+    /// unknown: it may have committed before the loss.
+    pub fn is_fenced(&self) -> bool {
+        self.error.is_fenced()
+    }
+
     /// Returns true if an operation failed with [`NoNode`](Error::is_no_node).
     pub fn is_no_node(&self) -> bool {
         self.error.is_no_node()

@@ -468,10 +468,22 @@ impl Error {
 }
 
 /// Lets `?` propagate client errors from a function that returns a recipe error.
+///
+/// A [fenced](zk_client::Error::is_fenced) multi becomes a loss, with the path of the holder's node.
 impl From<zk_client::Error> for Error {
     fn from(error: zk_client::Error) -> Self {
         let path = error.path().unwrap_or("/").to_owned();
-        Self::from_write(path, error)
+        if !error.is_fenced() {
+            return Self::from_write(path, error);
+        }
+        let loss = match error.kind() {
+            zk_client::ErrorKind::Fenced => LossReason::NodeDeleted,
+            _ => LossReason::SessionEnded,
+        };
+        Self {
+            loss_detail: error.reason().map(Arc::from),
+            ..Self::lost(path, loss).with_outcome(error.outcome())
+        }
     }
 }
 

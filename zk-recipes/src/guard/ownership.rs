@@ -309,11 +309,11 @@ impl Guard {
     /// Starts a multi that commits only if the holder's node still exists.
     ///
     /// This makes writes to ZooKeeper safe even if the process has been paused. The multi begins
-    /// with one check per held node, and `NoNode` from any of these checks means that the lock is
-    /// lost.
+    /// with one check per held node, and is sent only in the session that acquired the lock.
     ///
-    /// The multi is tied to the session that acquired the lock. If that session has ended, the
-    /// multi fails with [`SessionExpired`](zk_client::ErrorKind::SessionExpired).
+    /// If a node is gone or that session has expired, the commit's error
+    /// [`is_fenced`](zk_client::MultiError::is_fenced). Converted to an [`Error`], it
+    /// [`is_lost`](Error::is_lost).
     pub fn fenced_multi(&self) -> Multi<'_> {
         self.inner.watcher.fenced_multi()
     }
@@ -347,6 +347,9 @@ impl Guard {
     }
 
     /// Returns the client that acquired the lock.
+    ///
+    /// Its writes are not fenced: they commit even after the lock is lost. Use
+    /// [`fenced_multi`](Self::fenced_multi) for data that the lock protects.
     pub fn client(&self) -> &Client {
         let last = self.shares().last();
         last.expect("a guard holds at least one node").user_client()

@@ -168,6 +168,7 @@ impl GuardWatcher {
         for (path, version) in &self.fence.checks {
             multi.check(path).version(*version);
         }
+        zk_client::__private::end_fence(&mut multi);
         multi
     }
 }

@@ -340,9 +340,9 @@ impl<T> Delivery<T> {
     /// consumer.
     ///
     /// A transaction created with the watcher's [`fenced_multi`](GuardWatcher::fenced_multi) method
-    /// commits only if this claim is still held. Otherwise, it fails with `NoNode`, `BadVersion` or
-    /// `SessionExpired`. The first two operations in the transaction are the checks that enforce
-    /// this.
+    /// commits only if this claim is still held. Otherwise, its error
+    /// [`is_fenced`](zk_client::MultiError::is_fenced). The first two operations in the transaction
+    /// are the checks that enforce this.
     pub fn watcher(&self) -> Option<GuardWatcher> {
         self.receipt.claim.watcher()
     }

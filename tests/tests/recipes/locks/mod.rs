@@ -1,5 +1,6 @@
 //! Mutexes, read-write locks and semaphores.
 
+mod fence;
 mod guard;
 mod handle;
 mod keyed_mutex;

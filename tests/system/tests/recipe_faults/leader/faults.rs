@@ -89,7 +89,7 @@ async fn curator_537_stale_guard_keeps_its_fencing_token_after_reelection() {
     assert_eq!(former.fencing_token(), token);
     assert!(current.fencing_token() > token && current.path() != former.path());
     let failure = former.fenced_multi().commit().await.unwrap_err();
-    assert!(failure.error().is_no_node(), "{failure}");
+    assert!(failure.is_fenced(), "{failure}");
     current.fenced_multi().commit().await.unwrap();
 }
 
