@@ -44,6 +44,7 @@
 //! |---|---|
 //! | Session ends early, so two holders can briefly overlap | [`ZkServer::expire_session`] |
 //! | Connection loss | [`ZkServer::drop_connection`], [`ZkServer::refuse_connections`] |
+//! | Request is lost before it is applied | [`ZkServer::drop_next_request`] |
 //! | Request is applied but its reply is lost | [`ZkServer::drop_next_reply`] |
 //! | Slow server | [`ZkServer::delay_replies`] |
 //! | Server is unresponsive to all clients | [`ZkServer::pause`] |

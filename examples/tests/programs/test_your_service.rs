@@ -43,7 +43,7 @@ async fn lock_survives_connection_loss() -> Result<(), Box<dyn std::error::Error
 }
 
 #[tokio::test]
-async fn lost_reply_has_unknown_outcome() -> Result<(), Box<dyn std::error::Error>> {
+async fn lost_reply_or_request_is_in_doubt() -> Result<(), Box<dyn std::error::Error>> {
     let server = ZkServer::start().await?;
     let client = Client::connect(server.connect_string()).await?;
     let lost = server.drop_next_reply(Operation::Create, AfterDrop::Close);
@@ -54,6 +54,14 @@ async fn lost_reply_has_unknown_outcome() -> Result<(), Box<dyn std::error::Erro
     assert_eq!(error.outcome(), Outcome::Unknown);
     let order = client.get_data("/order-7").await?; // The create succeeded.
     assert_eq!(&order.data[..], b"paid");
+
+    let lost = server.drop_next_request(Operation::Create, AfterDrop::Close);
+
+    let error = client.create("/order-8", "paid").await.unwrap_err();
+
+    assert!(lost.triggered());
+    assert_eq!(error.outcome(), Outcome::Unknown);
+    assert!(client.exists("/order-8").await?.is_none()); // This one did not.
     Ok(())
 }
 
@@ -395,4 +403,41 @@ fn guide_excerpts_match_this_file() {
     for block in shown {
         assert!(source.contains(block), "{block}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_request_and_its_successors_are_never_applied() -> Result<(), super::BoxError> {
+    for after in [AfterDrop::Close, AfterDrop::Blackhole] {
+        let server = ZkServer::start().await?;
+        let builder = Client::builder(server.connect_string())?.connector(server.connector());
+        let client = builder.connect().await?;
+        let session = client.session_id();
+        let lost = server.drop_next_request(Operation::Create.under("/b"), after);
+        client.create("/a", "").await?;
+
+        let (second, third, ()) = tokio::join!(
+            biased;
+            client.create("/b", ""),
+            client.create("/c", ""),
+            async {
+                lost.wait().await;
+                server.clear_faults();
+            },
+        );
+
+        assert_eq!(second.unwrap_err().outcome(), Outcome::Unknown);
+        assert_eq!(third.unwrap_err().outcome(), Outcome::Unknown);
+        // The fault fires once, and neither node exists.
+        client.create("/b", "").await?;
+        client.create("/c", "").await?;
+        assert_eq!(client.session_id(), session);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+#[should_panic = "a dropped request is never executed"]
+async fn lost_request_cannot_depend_on_its_result() {
+    let server = ZkServer::start().await.unwrap();
+    server.drop_next_request(Operation::Create.succeeded(), AfterDrop::Close);
 }

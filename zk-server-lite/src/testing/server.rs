@@ -71,6 +71,30 @@ impl ZkServer {
         dropped.is_some()
     }
 
+    /// Drops the next request that matches `filter`, without executing it.
+    ///
+    /// The client cannot tell this from a [lost reply](Self::drop_next_reply), so test both. As with
+    /// TCP, the later requests on that connection are lost too. Earlier ones are executed, but may
+    /// get no reply. [`AfterDrop`] determines how the client finds out.
+    ///
+    /// ```
+    /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+    /// # use zk_server_lite::{AfterDrop, Operation, ZkServer};
+    /// # let server = ZkServer::start().await?;
+    /// let fault = server.drop_next_request(Operation::Create.under("/orders"), AfterDrop::Close);
+    /// assert!(!fault.triggered());
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// # })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Panics
+    ///
+    /// Panics if `filter` requires the request to have [`succeeded`](RequestFilter::succeeded).
+    pub fn drop_next_request(&self, filter: impl Into<RequestFilter>, after: AfterDrop) -> Fault {
+        self.shared().drop_next_request(filter.into(), after)
+    }
+
     /// Drops the reply to the next request that matches `filter`.
     ///
     /// The request is still executed, and replies to earlier requests are still sent. [`AfterDrop`]

@@ -26,12 +26,11 @@ use crate::server::runtime::shared::Shared;
 use crate::sync::Mutex;
 use rules::{Admission, Effect, Rules};
 
-/// The action to take on a connection after one of its replies has been dropped.
+/// The action to take on a connection after one of its requests or replies has been dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum AfterDrop {
-    /// Close the connection instead of replying, as if the server crashed after executing the
-    /// request.
+    /// Close the connection instead of replying, as if the server had crashed.
     Close,
     /// Keep the connection open but send nothing more, as if the network dropped all packets.
     Blackhole,
@@ -126,6 +125,18 @@ impl Shared {
         interceptor
             .downcast_ref()
             .expect("there is no other interceptor")
+    }
+
+    pub(crate) fn drop_next_request(
+        self: &Arc<Self>,
+        filter: RequestFilter,
+        after: AfterDrop,
+    ) -> Fault {
+        assert!(
+            filter.matches_outcome(false),
+            "a dropped request is never executed, so it cannot match `succeeded()`"
+        );
+        self.inject_fault(Effect::DropRequest(filter, after))
     }
 
     pub(crate) fn drop_next_reply(
@@ -270,7 +281,7 @@ impl Interceptor for FaultInjector {
             return true;
         }
         let session = Some(engine.session_of(conn.id)).filter(|session| *session != SessionId(0));
-        match self.rules.lock().admit(session, frame) {
+        match self.update_rules(|rules| rules.admit(conn.id, session, frame)) {
             Admission::Accept => return true,
             Admission::Blackhole(fault) => {
                 conn.start_blackhole();
@@ -294,7 +305,7 @@ impl Interceptor for FaultInjector {
 
     fn on_disconnect(&self, conn_id: ConnId) {
         if self.is_armed() {
-            self.rules.lock().on_disconnect(conn_id);
+            self.update_rules(|rules| rules.on_disconnect(conn_id));
         }
     }
 

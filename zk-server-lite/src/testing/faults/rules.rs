@@ -21,6 +21,8 @@ use crate::engine::ConnId;
 /// What a fault does, and which requests or sessions it affects.
 #[derive(Debug)]
 pub(super) enum Effect {
+    /// Drops the next matching request, and the later ones on its connection. Fires once.
+    DropRequest(RequestFilter, AfterDrop),
     /// Drops the reply to the next matching request. Fires once.
     DropReply(RequestFilter, AfterDrop),
     /// Delays the replies to matching requests.
@@ -74,6 +76,8 @@ pub(super) struct OutputAction<F> {
 pub(super) struct Rules<F> {
     rules: Vec<Rule<F>>,
     tracked: Vec<TrackedRequest>,
+    /// The connections that have lost a request. As with TCP, no later request may overtake it.
+    cut_off: Vec<(ConnId, AfterDrop, F)>,
     next_id: u64,
 }
 
@@ -82,6 +86,7 @@ impl<F> Default for Rules<F> {
         Self {
             rules: Vec::new(),
             tracked: Vec::new(),
+            cut_off: Vec::new(),
             next_id: 0,
         }
     }
@@ -102,7 +107,7 @@ impl<F: Clone> Rules<F> {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.rules.is_empty()
+        self.rules.is_empty() && self.cut_off.is_empty()
     }
 
     fn retain(&mut self, keep: impl Fn(&Rule<F>) -> bool) {
@@ -139,11 +144,16 @@ impl<F: Clone> Rules<F> {
     ///
     /// `session` is `None` for a connection's first frame, in which case the session id is taken
     /// from the `ConnectRequest`.
-    pub(super) fn admit(&self, session: Option<SessionId>, frame: &Bytes) -> Admission<F> {
+    pub(super) fn admit(
+        &mut self,
+        conn_id: ConnId,
+        session: Option<SessionId>,
+        frame: &Bytes,
+    ) -> Admission<F> {
         if let Some(session) = session {
             return match self.session_pause(session) {
                 Some(fault) => Admission::Blackhole(fault),
-                None => Admission::Accept,
+                None => self.admit_request(conn_id, session, frame),
             };
         }
         let requested = ConnectRequest::decode(&mut Reader::new(frame, "ConnectRequest"))
@@ -162,18 +172,55 @@ impl<F: Clone> Rules<F> {
         }
     }
 
+    fn admit_request(
+        &mut self,
+        conn_id: ConnId,
+        session: SessionId,
+        frame: &Bytes,
+    ) -> Admission<F> {
+        if self.cut_off.iter().all(|(conn, ..)| *conn != conn_id)
+            && let Some((_, rule_ids)) = self.matching(session, frame)
+            && let Some((id, after, fault)) = self.rules.iter().find_map(|rule| match rule.effect {
+                Effect::DropRequest(_, after) if rule_ids.contains(&rule.id) => {
+                    Some((rule.id, after, rule.fault.clone()))
+                }
+                _ => None,
+            })
+        {
+            self.cut_off.push((conn_id, after, fault));
+            self.retain(|rule| rule.id != id);
+        }
+        match self.cut_off.iter().find(|(conn, ..)| *conn == conn_id) {
+            Some((_, AfterDrop::Close, fault)) => Admission::Refuse(fault.clone()),
+            Some((_, AfterDrop::Blackhole, fault)) => Admission::Blackhole(fault.clone()),
+            None => Admission::Accept,
+        }
+    }
+
     /// Starts tracking an accepted request if a drop or delay rule matches it.
     pub(super) fn on_request(&mut self, conn_id: ConnId, session: SessionId, frame: &Bytes) {
+        if let Some((xid, rule_ids)) = self.matching(session, frame) {
+            self.tracked.push(TrackedRequest {
+                conn_id,
+                xid,
+                rule_ids,
+            });
+        }
+    }
+
+    /// Returns a request's xid and the ids of the rules whose filters match it, if there are any.
+    fn matching(&self, session: SessionId, frame: &Bytes) -> Option<(Xid, Vec<u64>)> {
         let mut reader = Reader::new(frame, "Request");
-        let Ok(header) = RequestHeader::decode(&mut reader) else {
-            return;
-        };
+        let header = RequestHeader::decode(&mut reader).ok()?;
         if header.op == OpCode::MULTI && frame[reader.position()..] == *QUORUM_HEARTBEAT {
-            return;
+            return None;
         }
         let mut request = None;
         let matching = self.rules.iter().filter(|rule| {
-            let (Effect::DropReply(filter, _) | Effect::Delay(filter, _)) = &rule.effect else {
+            let (Effect::DropRequest(filter, _)
+            | Effect::DropReply(filter, _)
+            | Effect::Delay(filter, _)) = &rule.effect
+            else {
                 return false;
             };
             // Decode lazily and at most once. A malformed request is treated as having no path.
@@ -183,14 +230,7 @@ impl<F: Clone> Rules<F> {
             filter.matches(session, header.op, request)
         });
         let rule_ids: Vec<_> = matching.map(|rule| rule.id).collect();
-        if !rule_ids.is_empty() {
-            let xid = header.xid;
-            self.tracked.push(TrackedRequest {
-                conn_id,
-                xid,
-                rule_ids,
-            });
-        }
+        (!rule_ids.is_empty()).then_some((header.xid, rule_ids))
     }
 
     /// Decides which replies in `out` to delay or drop. Stops at the first dropped reply.
@@ -254,6 +294,7 @@ impl<F: Clone> Rules<F> {
     /// Stops tracking a connection's requests after it closes, since they will never get a reply.
     pub(super) fn on_disconnect(&mut self, conn_id: ConnId) {
         self.tracked.retain(|tracked| tracked.conn_id != conn_id);
+        self.cut_off.retain(|(conn, ..)| *conn != conn_id);
     }
 }
 

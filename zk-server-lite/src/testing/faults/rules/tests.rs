@@ -202,23 +202,26 @@ fn pause_and_refuse_rules_do_not_affect_other_sessions() {
     let mut rules = Rules::default();
     rules.add(Effect::Pause(Some(SESSION)), "paused");
     assert_eq!(
-        rules.admit(None, &handshake(SESSION)),
+        rules.admit(CONN, None, &handshake(SESSION)),
         Admission::Blackhole("paused")
     );
     assert_eq!(
-        rules.admit(Some(SESSION), &ping),
+        rules.admit(CONN, Some(SESSION), &ping),
         Admission::Blackhole("paused")
     );
     assert_eq!(
-        rules.admit(None, &handshake(SessionId(0))),
+        rules.admit(CONN, None, &handshake(SessionId(0))),
         Admission::Accept
     );
-    assert_eq!(rules.admit(Some(SessionId(8)), &ping), Admission::Accept);
+    assert_eq!(
+        rules.admit(CONN, Some(SessionId(8)), &ping),
+        Admission::Accept
+    );
     assert_eq!(rules.server_pause(), None);
 
     rules.add(Effect::Refuse(Some(SESSION)), "refused");
     assert_eq!(
-        rules.admit(None, &handshake(SESSION)),
+        rules.admit(CONN, None, &handshake(SESSION)),
         Admission::Refuse("refused")
     );
     assert_eq!(
@@ -227,7 +230,7 @@ fn pause_and_refuse_rules_do_not_affect_other_sessions() {
         "other sessions should still be accepted"
     );
     rules.remove_if(|effect, _| matches!(effect, Effect::Pause(_)));
-    assert_eq!(rules.admit(Some(SESSION), &ping), Admission::Accept);
+    assert_eq!(rules.admit(CONN, Some(SESSION), &ping), Admission::Accept);
     rules.remove_if(|_, fault| *fault == "refused");
     assert!(rules.is_empty());
 }
