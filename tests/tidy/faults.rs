@@ -1,4 +1,4 @@
-//! Checks that the scenarios in `docs/reference/faults.md` have tests.
+//! Checks that the scenarios in `docs/reference/faults.md` have tests, and the reverse.
 
 use super::{assert_no_violations, find_files, read};
 
@@ -19,6 +19,28 @@ fn every_standalone_server_fault_scenario_is_tested() {
     let hostile = (1..=11).chain([15, 16]).map(|number| format!("m{number}"));
     let scenarios = disk.chain(hostile).chain(["k2".to_owned()]);
     assert_scenarios_have_tests(&["zk-proto", "zk-server-lite", "tests"], scenarios);
+}
+
+#[test]
+fn every_test_named_after_a_scenario_has_a_row() {
+    let catalog = read("docs/reference/faults.md").to_lowercase();
+    let mut count = 0;
+    let mut violations = Vec::new();
+    for path in find_files(".", &[".rs"]) {
+        for line in read(&path).lines() {
+            let declaration = line.trim_start().trim_start_matches("async ");
+            let Some(name) = declaration.strip_prefix("fn fs_") else {
+                continue;
+            };
+            let scenario = name.split('_').next().unwrap();
+            count += 1;
+            if !catalog.contains(&format!("\n| {scenario} |")) {
+                violations.push(format!("{path}: fs_{scenario}_"));
+            }
+        }
+    }
+    assert!(count > 50, "found only {count} tests");
+    assert_no_violations("tests must cite rows of the fault catalog", &violations);
 }
 
 fn assert_scenarios_have_tests(members: &[&str], scenarios: impl Iterator<Item = String>) {

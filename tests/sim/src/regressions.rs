@@ -110,7 +110,7 @@ fn fs_k2_deposed_leader_does_not_report_live_session_as_expired() {
 /// down. The third member does not have them either, because its disk is slow. The wiped member
 /// must neither vote for the third member nor become leader itself.
 #[test]
-fn fs_s20_wiped_member_with_partial_log_does_not_vote() {
+fn wiped_member_with_partial_log_does_not_vote() {
     for steps in [15, 25, 35] {
         let mut scenario = Scenario::new(&mut Rng::with_seed(steps), 3, 0);
         let result = catch_panic(|| lose_disk_and_power(&mut scenario, steps));

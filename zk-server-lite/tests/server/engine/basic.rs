@@ -24,7 +24,7 @@ in_every_mode! {
     close_session_accounts_for_in_flight_creates_and_deletes,
     reconnect_requires_correct_password_and_known_zxid,
     session_ids_are_not_reused_after_restart_with_same_seed,
-    fs_i9_session_reads_its_own_writes_across_reconnects,
+    session_reads_its_own_writes_across_reconnects,
 }
 
 fn node_can_be_created_read_updated_and_deleted(mode: Mode) {
@@ -212,7 +212,7 @@ fn session_ids_are_not_reused_after_restart_with_same_seed(mode: Mode) {
     assert!(issued.keys().all(|id| id.0 >> 56 == 1));
 }
 
-fn fs_i9_session_reads_its_own_writes_across_reconnects(mode: Mode) {
+fn session_reads_its_own_writes_across_reconnects(mode: Mode) {
     let mut harness = Harness::start(mode, config());
     let mut client = harness.connect();
     let get = request::read("/a", false);

@@ -109,7 +109,7 @@ fn write_all(disk: &MemoryDisk, snapshot: &Bytes) -> usize {
 
 #[test]
 #[ignore = "slow: repeats a scenario for every case"]
-fn fs_s30_member_recovers_after_crash_at_any_write_step() {
+fn member_recovers_after_crash_at_any_write_step() {
     let (writes, snapshot) = (writes(), empty_snapshot());
     let (mut steps, mut done) = (0, 0);
     while done < writes.len() {
