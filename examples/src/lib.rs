@@ -10,7 +10,6 @@ pub mod pipeline;
 #[cfg(feature = "full")]
 pub mod processes;
 pub mod server;
-pub mod session_killer;
 #[cfg(feature = "full")]
 pub mod sys;
 
@@ -63,6 +62,8 @@ mod guide {
     mod service_discovery {}
     #[doc = include_str!("../../docs/recipes/two-phase-commit.md")]
     mod two_phase_commit {}
+    #[doc = include_str!("../../docs/recipes/writing-a-recipe.md")]
+    mod writing_a_recipe {}
     #[doc = include_str!("../../docs/sessions.md")]
     mod sessions {}
 }

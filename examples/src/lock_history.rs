@@ -20,8 +20,8 @@ pub enum Event {
     },
     /// The holder is about to release the lock.
     Released,
-    /// The holder's session is about to be killed, so another contender may acquire the lock.
-    SessionKilled,
+    /// The holder's node is about to be removed, so another contender may acquire the lock.
+    Evicted,
     /// The holder was notified that it lost the lock.
     LossNotified,
     /// The contender attempted a write to the protected resource.
@@ -72,7 +72,7 @@ pub enum Violation {
         /// The stale token.
         token: u64,
     },
-    /// A lock holder's session was killed, but the holder was never notified that it lost the lock.
+    /// A holder was evicted, but was never notified that it lost the lock.
     LossNotReported {
         /// The contender that lost the lock.
         holder: &'static str,
@@ -138,7 +138,7 @@ impl History {
 
     /// Returns all violations in the history.
     ///
-    /// Once a contender's session is killed, it no longer counts as the lock holder. However, it
+    /// Once a contender is evicted, it no longer counts as the lock holder. However, it
     /// may keep writing until it learns that it lost the lock. Those writes are violations only if
     /// the resource accepts a stale fencing token.
     pub fn violations(&self) -> Vec<Violation> {
@@ -181,7 +181,7 @@ impl History {
                     holder = Some(name);
                 }
                 Event::Released => holder = holder.filter(|holder| *holder != name),
-                Event::SessionKilled => {
+                Event::Evicted => {
                     if holder == Some(name) {
                         unnotified.insert(name, ());
                         holder = None;
@@ -213,7 +213,7 @@ impl History {
 
 #[cfg(test)]
 mod tests {
-    use super::Event::{Cancelled, LossNotified, Queued, Released, SessionKilled};
+    use super::Event::{Cancelled, Evicted, LossNotified, Queued, Released};
     use super::*;
 
     fn granted(token: u64) -> Event {
@@ -236,7 +236,7 @@ mod tests {
             ("c", Cancelled),
             ("a", Released),
             ("b", granted(2)),
-            ("b", SessionKilled),
+            ("b", Evicted),
             ("d", granted(3)),
             (
                 "b",
@@ -307,7 +307,7 @@ mod tests {
         let stale_write = [
             ("a", Queued),
             ("a", granted(1)),
-            ("a", SessionKilled),
+            ("a", Evicted),
             ("b", Queued),
             ("b", granted(2)),
             ("a", stale),

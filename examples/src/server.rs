@@ -18,8 +18,7 @@ pub struct Args {
 #[derive(Debug)]
 pub struct Server {
     hosts: String,
-    /// Keeps the embedded server running.
-    _embedded: Option<ZkServer>,
+    embedded: Option<ZkServer>,
 }
 
 impl Server {
@@ -45,13 +44,13 @@ impl Server {
         if let Some(hosts) = connect {
             return Ok(Self {
                 hosts,
-                _embedded: None,
+                embedded: None,
             });
         }
         let server = ZkServer::start().await?;
         Ok(Self {
             hosts: server.connect_string(),
-            _embedded: Some(server),
+            embedded: Some(server),
         })
     }
 
@@ -72,5 +71,16 @@ impl Server {
     /// Cancel safe.
     pub async fn client(&self) -> Result<Client, Error> {
         Client::connect(&self.hosts).await
+    }
+
+    /// Expires the session of `client`, and returns whether it did.
+    ///
+    /// Only the embedded server can do that.
+    pub fn expire_session(&self, client: &Client) -> bool {
+        let Some(server) = &self.embedded else {
+            println!("skipping a session expiry, which needs the embedded server");
+            return false;
+        };
+        server.expire_session(client.session_id())
     }
 }

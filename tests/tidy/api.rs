@@ -186,3 +186,10 @@ fn sdk_hides_only_the_private_module() {
     }
     assert_no_violations("plumbing belongs in `zk_client::__private`", &violations);
 }
+
+#[test]
+fn examples_use_only_the_public_api() {
+    let mut files = find_files("examples", &[".rs"]);
+    files.retain(|path| read(path).contains("__private"));
+    assert_no_violations("users copy the examples", &files);
+}

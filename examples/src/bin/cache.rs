@@ -1,12 +1,11 @@
 //! Serving reads from a local `CuratorCache`.
 //!
 //! A service caches per-customer rate limits while an operator changes them. The service's session
-//! is killed partway through, and the cache still converges on the latest values.
+//! expires partway through, and the cache still converges on the latest values.
 
 use std::collections::BTreeMap;
 
 use examples::server::Server;
-use examples::session_killer;
 use zk_recipes::cache::{CacheChange, CuratorCache};
 use zk_recipes::zk_client::Client;
 
@@ -31,7 +30,7 @@ async fn main() -> Result<(), BoxError> {
 
     let changed = tokio::spawn(follow(limits.clone()));
     set(&operator, "ada", "15").await?;
-    session_killer::kill(server.hosts(), &service).await?;
+    server.expire_session(&service);
     operator.delete(format!("{LIMITS}/ben")).await?;
     set(&operator, "cleo", "30").await?;
     set(&operator, "last", "").await?;

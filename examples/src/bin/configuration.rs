@@ -1,7 +1,7 @@
 //! Reloading typed settings at runtime with `Configuration`.
 //!
 //! A service handles each request with the most recent valid settings. An operator first updates
-//! two keys atomically and then writes an invalid value. After the service's session is killed, the
+//! two keys atomically and then writes an invalid value. After the service's session expires, the
 //! operator corrects the value. The program checks that no response mixes two versions of the
 //! settings.
 
@@ -9,7 +9,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use examples::server::Server;
-use examples::session_killer;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -64,7 +63,7 @@ async fn main() -> Result<(), BoxError> {
     {}
     requests += request_until(address, "bonjour in French").await?;
 
-    session_killer::kill(server.hosts(), &client).await?;
+    server.expire_session(&client);
     let mut transaction = operator.multi();
     transaction.set_data(&language, r#""Italian""#);
     transaction.set_data(format!("{PATH}/greeting"), r#""ciao""#);

@@ -10,7 +10,6 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use examples::server::Server;
-use examples::session_killer;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -83,14 +82,15 @@ async fn churn_instances(
     let dan = Instance::start(server, "dan").await?;
     counts.wait_for(|counts| counts.contains_key("dan")).await?;
 
-    println!("ada loses its session");
     let mut states = ada.registration.state_changes();
     let before = states.next().await;
-    session_killer::kill(server.hosts(), &ada.client).await?;
-    while let Some(state) = states.next().await {
-        if matches!(state, NodeState::Present(_)) && Some(&state) != before.as_ref() {
-            println!("ada is registered again");
-            break;
+    if server.expire_session(&ada.client) {
+        println!("ada loses its session");
+        while let Some(state) = states.next().await {
+            if matches!(state, NodeState::Present(_)) && Some(&state) != before.as_ref() {
+                println!("ada is registered again");
+                break;
+            }
         }
     }
     let served = counts.borrow_and_update().get("ada").copied();

@@ -1,8 +1,9 @@
 //! Mutual exclusion with `InterProcessMutex`, including failure cases.
 //!
 //! Five clients contend for one mutex. Ada acquires it reentrantly, and Cleo gives up waiting.
-//! Dan's session is killed while he holds the lock, which cancels his work. His next write is
-//! rejected because his fencing token is stale, and he rejoins the queue with a new session.
+//! Dan's session expires while he holds the lock, which cancels his work. (With `--connect`, an
+//! operator deletes his node instead.) His next write is rejected because his fencing token is
+//! stale, and he rejoins the queue.
 //!
 //! The exit status is 1 if mutual exclusion or queue order was violated, and 2 on any other error.
 
@@ -14,11 +15,10 @@ use clap::Parser;
 use examples::lock_history::Event;
 use examples::lock_queue::enqueue;
 use examples::lock_recorder::Recorder;
-use examples::session_killer;
+use examples::server::Server;
 use tokio::task::JoinHandle;
 use zk_recipes::zk_client::Client;
 use zk_recipes::{Error, Guard, InterProcessMutex};
-use zk_server_lite::ZkServer;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -56,25 +56,19 @@ async fn main() -> ExitCode {
 }
 
 async fn run(args: Args) -> Result<bool, BoxError> {
-    let (server, hosts) = match args.connect {
-        Some(hosts) => (None, hosts),
-        None => {
-            let server = ZkServer::start().await?;
-            let hosts = server.connect_string();
-            (Some(server), hosts)
-        }
-    };
-    println!("five clients share the lock {} on {hosts}", args.path);
+    let server = Server::new(args.connect).await?;
+    println!(
+        "five clients share the lock {} on {}",
+        args.path,
+        server.hosts()
+    );
     let scenario = Scenario {
         recorder: Arc::default(),
-        hosts,
+        server,
         path: args.path,
         connection_timeout: Duration::from_secs(args.connection_timeout),
     };
     run_scenario(&scenario).await?;
-    if let Some(server) = server {
-        server.stop().await;
-    }
     Ok(scenario
         .recorder
         .report("the holder was notified when it lost the lock"))
@@ -107,12 +101,20 @@ async fn run_scenario(scenario: &Scenario) -> Result<(), BoxError> {
     let held = ben_waits.acquired().await?;
     ben.use_and_release(held).await?;
 
-    // Dan's work never finishes by itself; `run` cancels it when his session is killed.
+    // Dan's work never finishes by itself; `run` cancels it when he loses the lock.
     let held = dan_waits.acquired().await?;
     let token = held.fencing_token().get();
     recorder.write("dan", token);
-    let (result, killed) = tokio::join!(held.run(std::future::pending::<()>()), dan.kill_session());
-    killed?;
+    let evict = async {
+        recorder.record("dan", Event::Evicted);
+        recorder.log("dan", "loses the lock while working");
+        if !scenario.server.expire_session(&dan.client) {
+            ada.client.delete(held.path()).await?;
+        }
+        Ok::<_, Error>(())
+    };
+    let (result, evicted) = tokio::join!(held.run(std::future::pending::<()>()), evict);
+    evicted?;
     let Err(lost) = result else {
         return Err("dan's work completed unexpectedly".into());
     };
@@ -141,7 +143,7 @@ async fn run_scenario(scenario: &Scenario) -> Result<(), BoxError> {
 /// Settings and state shared by all contenders.
 struct Scenario {
     recorder: Arc<Recorder>,
-    hosts: String,
+    server: Server,
     path: String,
     connection_timeout: Duration,
 }
@@ -152,12 +154,11 @@ struct Contender {
     client: Client,
     mutex: InterProcessMutex,
     recorder: Arc<Recorder>,
-    hosts: String,
 }
 
 impl Contender {
     async fn new(name: &'static str, scenario: &Scenario) -> Result<Self, BoxError> {
-        let client = Client::builder(&scenario.hosts)?
+        let client = Client::builder(scenario.server.hosts())?
             .session_timeout(SESSION_TIMEOUT)
             .connection_timeout(scenario.connection_timeout)
             .connect()
@@ -170,7 +171,6 @@ impl Contender {
             client,
             mutex,
             recorder: Arc::clone(&scenario.recorder),
-            hosts: scenario.hosts.clone(),
         })
     }
 
@@ -206,21 +206,6 @@ impl Contender {
         self.recorder.record(self.name, Event::Released);
         self.recorder.log(self.name, "releases the lock");
         guard.release().await?;
-        Ok(())
-    }
-
-    /// Kills this client's session from another connection.
-    async fn kill_session(&self) -> Result<(), BoxError> {
-        let session = self.client.session_id();
-        self.recorder.record(self.name, Event::SessionKilled);
-        self.recorder.log(
-            self.name,
-            &format!("loses session {session} while holding the lock"),
-        );
-        let killed = session_killer::kill(&self.hosts, &self.client);
-        tokio::time::timeout(STEP_TIMEOUT, killed)
-            .await
-            .map_err(|_| "timed out killing the session")??;
         Ok(())
     }
 }

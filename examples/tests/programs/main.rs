@@ -7,6 +7,7 @@ mod follow;
 mod leader_latch;
 mod lost_replies;
 mod migration;
+mod own_layout;
 mod readme;
 #[cfg(unix)]
 mod service;
@@ -156,4 +157,9 @@ fn barrier_example_succeeds() -> Result<(), BoxError> {
 #[test]
 fn double_barrier_example_succeeds() -> Result<(), BoxError> {
     runs(env!("CARGO_BIN_EXE_double_barrier"))
+}
+
+#[test]
+fn worker_id_example_succeeds() -> Result<(), BoxError> {
+    runs(env!("CARGO_BIN_EXE_worker_id"))
 }
