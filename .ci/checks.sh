@@ -6,7 +6,7 @@ step_lint_tests() {
     cargo clippy --locked --workspace --all-targets -- -D warnings
     # The published crates turn these lints on in their source. Users copy the examples' source.
     cargo clippy --locked -p examples -F full --no-deps -- -D warnings \
-        -Dclippy::{disallowed_names,from_iter_instead_of_collect,match_bool}
+        -Dclippy::{disallowed_names,match_bool}
     # With default features, as users build them.
     cargo clippy --locked -p zk-client -p zk-recipes -p examples --lib -- -D warnings
     # Without TLS and SASL, as tests embed it.

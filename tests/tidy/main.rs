@@ -26,11 +26,6 @@
 //!   and in the name of a test.
 //! * The fault catalog's scenarios for sessions and standalone servers all have tests.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "test helpers report failures by panicking"
-)]
-
 use std::fs;
 use std::path::{MAIN_SEPARATOR, Path, PathBuf};
 

@@ -16,14 +16,7 @@
 //! * `pkcs12` adds PKCS12 stores and encrypted PEM keys.
 //! * `digest-md5` and `kerberos` enable the SASL mechanisms.
 
-#![cfg_attr(
-    not(test),
-    warn(
-        clippy::disallowed_names,
-        clippy::from_iter_instead_of_collect,
-        clippy::match_bool
-    )
-)]
+#![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::match_bool))]
 
 pub mod jaas;
 pub mod sasl;

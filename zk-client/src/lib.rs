@@ -97,14 +97,7 @@
 #![doc = concat!("[FIPS provider]: ", env!("CARGO_PKG_REPOSITORY"), "/blob/v", env!("CARGO_PKG_VERSION"), "/docs/operations/security.md#fips")]
 #![warn(missing_debug_implementations)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
-#![cfg_attr(
-    not(test),
-    warn(
-        clippy::disallowed_names,
-        clippy::from_iter_instead_of_collect,
-        clippy::match_bool
-    )
-)]
+#![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::match_bool))]
 
 #[doc(hidden)]
 pub mod __private;

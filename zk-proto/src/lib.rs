@@ -42,14 +42,7 @@
 //! [`Stat`]. In human-readable formats, zxids and session ids are hexadecimal strings, because many
 //! JSON parsers round 64-bit integers.
 
-#![cfg_attr(
-    not(test),
-    warn(
-        clippy::disallowed_names,
-        clippy::from_iter_instead_of_collect,
-        clippy::match_bool
-    )
-)]
+#![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::match_bool))]
 
 pub mod acl;
 pub mod code;

@@ -10,14 +10,7 @@
 //! Commands that hold a lock, lease or node on the user's behalf follow the rules in [`hold`]. A
 //! failed command returns a [`Failure`], which carries a one-line message and the exit status.
 
-#![cfg_attr(
-    not(test),
-    warn(
-        clippy::disallowed_names,
-        clippy::from_iter_instead_of_collect,
-        clippy::match_bool
-    )
-)]
+#![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::match_bool))]
 
 mod cli;
 mod command;

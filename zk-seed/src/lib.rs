@@ -7,14 +7,7 @@
 //! the operating system's random numbers and clock. Only [`enter`] changes that: no environment
 //! variable or setting can.
 
-#![cfg_attr(
-    not(test),
-    warn(
-        clippy::disallowed_names,
-        clippy::from_iter_instead_of_collect,
-        clippy::match_bool
-    )
-)]
+#![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::match_bool))]
 
 use std::cell::RefCell;
 use std::fmt;

@@ -93,14 +93,7 @@
             `unstable-internals` is enabled"
     )
 )]
-#![cfg_attr(
-    not(test),
-    warn(
-        clippy::disallowed_names,
-        clippy::from_iter_instead_of_collect,
-        clippy::match_bool
-    )
-)]
+#![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::match_bool))]
 
 #[cfg(feature = "unstable-internals")]
 #[doc(hidden)]

@@ -98,14 +98,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
-#![cfg_attr(
-    not(test),
-    warn(
-        clippy::disallowed_names,
-        clippy::from_iter_instead_of_collect,
-        clippy::match_bool
-    )
-)]
+#![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::match_bool))]
 
 mod disk;
 mod election;

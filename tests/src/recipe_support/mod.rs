@@ -2,7 +2,6 @@
 //!
 //! This module has what several recipe families share. Each submodule belongs to one family.
 
-#![expect(clippy::unwrap_used, reason = "a failed unwrap is a test failure")]
 #![expect(missing_docs, reason = "a comment would repeat most helpers' names")]
 
 pub mod barriers;

@@ -4,14 +4,7 @@
 //!
 //! Without it, a keytab can be selected only through process-wide environment variables.
 #![cfg_attr(not(feature = "system"), doc = "Empty without the `system` feature.")]
-#![cfg_attr(
-    not(test),
-    warn(
-        clippy::disallowed_names,
-        clippy::from_iter_instead_of_collect,
-        clippy::match_bool
-    )
-)]
+#![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::match_bool))]
 
 #[cfg(feature = "system")]
 mod acquire;

@@ -187,7 +187,7 @@ impl Scan {
     pub(crate) fn around(focus: &str) -> Self {
         Self {
             focus: focus.to_owned(),
-            next_ancestor: Some(focus.len()).filter(|_| focus != "/"),
+            next_ancestor: (focus != "/").then_some(focus.len()),
             ..Self::new("/")
         }
     }

@@ -230,7 +230,7 @@ impl Replica {
         // All steps use the same time, or slow writes could keep skipping periods forever.
         let now = clock.now();
         let was_deleted = turns.has_seen_status && stored.status.is_none();
-        let started = Some(turns.started).filter(|_| !was_deleted);
+        let started = (!was_deleted).then_some(turns.started);
         let since = started.map_or(now, |started| sub(now, started.elapsed()));
         while !self.shutdown.is_cancelled() {
             let (status, period) = match self.rules.step(&stored, now, since) {

@@ -73,8 +73,8 @@ fn q4_q5_leader_revalidates_sessions_and_is_notified_of_session_activity() {
         world.submit_revalidation(index);
     }
     world.run_until(|world| (world.touched == 3).then_some(()));
-    for index in 0..3 {
-        assert!(world.servers[index].clients.is_idle());
+    for server in &world.servers {
+        assert!(server.clients.is_idle());
     }
     assert!(matches!(world.role(leader), Role::Leading(_)));
 }

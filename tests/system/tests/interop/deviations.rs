@@ -457,10 +457,10 @@ fn java_password(id: i64) -> [u8; 16] {
     const MASK: u64 = (1 << 48) - 1;
     let mut state = (id.cast_unsigned() ^ 0xB341_5C00 ^ 0x5_DEEC_E66D) & MASK;
     let mut bytes = [0; 16];
-    for chunk in bytes.chunks_exact_mut(4) {
+    for chunk in bytes.as_chunks_mut::<4>().0 {
         state = (state.wrapping_mul(0x5_DEEC_E66D).wrapping_add(0xB)) & MASK;
         let bits = u32::try_from(state >> 16).unwrap();
-        chunk.copy_from_slice(&bits.to_le_bytes());
+        *chunk = bits.to_le_bytes();
     }
     bytes
 }

@@ -157,5 +157,5 @@ async fn exchange(mut stream: Box<dyn Transport>, word: &str) -> io::Result<Opti
     let is_refused = reply
         .windows(NOT_WHITELISTED_MESSAGE.len())
         .any(|window| window == NOT_WHITELISTED_MESSAGE);
-    Ok(Some(reply).filter(|_| !is_refused))
+    Ok((!is_refused).then_some(reply))
 }

@@ -230,7 +230,7 @@ impl PairedWalk<'_> {
             {
                 // The roots are always compared, even if they are ephemeral.
                 let is_compared = self.include_ephemeral || node.depth == 0 || !node.is_ephemeral();
-                *peeked = Some(node).filter(|_| is_compared);
+                *peeked = is_compared.then_some(node);
             }
         }
         let [first, second] = &self.sides;

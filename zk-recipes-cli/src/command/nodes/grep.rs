@@ -143,7 +143,7 @@ impl Grep {
             number: index + 1,
             show_number: self.line_number,
             line,
-            pattern: Some(pattern).filter(|_| !self.invert_match),
+            pattern: (!self.invert_match).then_some(pattern),
         });
         found.collect()
     }

@@ -224,7 +224,7 @@ impl World {
     fn perform(&mut self, index: usize, step: Step) {
         let (now, consumer) = (self.now, &mut self.consumers[index]);
         let claims = self.claims.iter().cloned().collect();
-        let claims = Some(claims).filter(|_| !self.config.hides_claim_listing);
+        let claims = (!self.config.hides_claim_listing).then_some(claims);
         match step {
             Step::ListItems => {
                 consumer

@@ -4,14 +4,7 @@
 //! requested shutdown, 1 if the server fails during or after startup, and 2 if the command line or
 //! configuration is invalid. A failed name lookup counts as a failure, so that supervisors retry.
 
-#![cfg_attr(
-    not(test),
-    warn(
-        clippy::disallowed_names,
-        clippy::from_iter_instead_of_collect,
-        clippy::match_bool
-    )
-)]
+#![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::match_bool))]
 
 mod sys;
 

@@ -742,7 +742,7 @@ fn announced_address(handshake: &InitialMessage) -> Option<(String, u16)> {
     let (host, port) = handshake.addresses.first()?.rsplit_once(':')?;
     let host = host.trim_matches(['[', ']']);
     let is_wildcard = host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
-    Some((host.to_owned(), port.parse().ok()?)).filter(|_| !is_wildcard)
+    (!is_wildcard).then_some((host.to_owned(), port.parse().ok()?))
 }
 
 #[cfg(test)]

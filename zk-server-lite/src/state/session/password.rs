@@ -41,7 +41,7 @@ fn derive_java_compatible(session: SessionId) -> [u8; LENGTH] {
     const MASK: u64 = (1 << 48) - 1;
     let mut state = (session.0.cast_unsigned() ^ 0xB341_5C00 ^ MULTIPLIER) & MASK;
     let mut password = [0; LENGTH];
-    for chunk in password.chunks_exact_mut(4) {
+    for chunk in password.as_chunks_mut::<4>().0 {
         state = state.wrapping_mul(MULTIPLIER).wrapping_add(0xB) & MASK;
         // Take the upper 32 bits of the 48-bit state, least significant byte first.
         chunk.copy_from_slice(&(state >> 16).to_le_bytes()[..4]);

@@ -64,12 +64,17 @@ pub(crate) fn replace_in_sum(sum: u64, old: u32, new: u32) -> u64 {
 fn encode_stat(stat: &StatFields) -> [u8; STAT_LEN] {
     let mut stat_bytes = [0; STAT_LEN];
     let longs = [stat.czxid, stat.mzxid, stat.pzxid, stat.ctime, stat.mtime];
-    for (chunk, value) in stat_bytes.chunks_exact_mut(8).zip(longs) {
-        chunk.copy_from_slice(&value.to_be_bytes());
+    for (chunk, value) in stat_bytes.as_chunks_mut::<8>().0.iter_mut().zip(longs) {
+        *chunk = value.to_be_bytes();
     }
     let ints = [stat.version, stat.cversion, stat.aversion];
-    for (chunk, value) in stat_bytes[40..52].chunks_exact_mut(4).zip(ints) {
-        chunk.copy_from_slice(&value.to_be_bytes());
+    for (chunk, value) in stat_bytes[40..52]
+        .as_chunks_mut::<4>()
+        .0
+        .iter_mut()
+        .zip(ints)
+    {
+        *chunk = value.to_be_bytes();
     }
     stat_bytes[52..].copy_from_slice(&stat.owner.to_be_bytes());
     stat_bytes

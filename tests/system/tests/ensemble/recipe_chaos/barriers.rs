@@ -49,7 +49,7 @@ impl Worker {
     pub(super) async fn set_barrier(&self) -> Result<(), Error> {
         let barrier = DistributedBarrier::new(&self.client, &self.path)?;
         let current_set = &self.checker.barriers.current_set;
-        for number in 0.. {
+        for number in 0..u64::MAX {
             while self.tolerate(barrier.set().await).is_none() {}
             self.checker.trace("the barrier is set");
             current_set.send_replace(Some(number));

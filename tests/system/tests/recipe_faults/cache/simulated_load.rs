@@ -57,7 +57,7 @@ async fn while_writing<T>(
     load: impl Future<Output = T>,
 ) -> T {
     let writes = async {
-        for step in 1.. {
+        for step in 1..usize::MAX {
             let mut multi = writer.multi();
             write(&mut multi, step);
             multi.commit().await.unwrap();
