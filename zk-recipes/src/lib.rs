@@ -201,8 +201,7 @@
 //! locks in this crate fall back to ordering contenders by when their nodes were created. Java
 //! Curator has no such fallback, and can grant the lock to two holders at once. If Java programs
 //! share the lock, delete the parent while the lock is idle, before the counter overflows. The
-//! number of nodes created so far is `(cversion + num_children) / 2`, using the parent's
-//! [`Stat`](zk_client::Stat).
+//! last ten digits of the newest node's name show the count so far.
 //!
 #![doc = concat!("[stability]: ", env!("CARGO_PKG_REPOSITORY"), "/blob/v", env!("CARGO_PKG_VERSION"), "/docs/stability.md")]
 #![doc = concat!("[guide]: ", env!("CARGO_PKG_REPOSITORY"), "/blob/v", env!("CARGO_PKG_VERSION"), "/docs/README.md")]

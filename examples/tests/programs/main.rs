@@ -4,11 +4,11 @@
 //! server, its address is passed to the example with `--connect`.
 
 mod follow;
+mod getting_started;
 mod leader_latch;
 mod lost_replies;
 mod migration;
 mod own_layout;
-mod readme;
 #[cfg(unix)]
 mod service;
 mod test_your_service;

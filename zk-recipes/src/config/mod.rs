@@ -1,6 +1,7 @@
 //! Typed settings, stored in a single node or in a subtree.
 //!
-//! **Experimental:** any release may change this module's API or znode layout.
+//! **Experimental:** any release may change this module's API. Its znodes stay readable, unchanged
+//! or through a migration.
 //!
 //! * [`TypedNode`] stores a value of your own type in one node, and updates it atomically.
 //! * [`Configuration`] keeps a whole subtree in memory as such a value.

@@ -1,6 +1,7 @@
 //! Jobs that run once per period across all replicas of a service.
 //!
-//! **Experimental:** any release may change this module's API or znode layout.
+//! **Experimental:** any release may change this module's API. Its znodes stay readable, unchanged
+//! or through a migration.
 //!
 //! Every replica starts a [`ScheduledJob`] with the same path and [`Schedule`]. The [`Guarantee`]
 //! decides whether a failed or interrupted period is retried, and [`MissedPeriods`] what happens

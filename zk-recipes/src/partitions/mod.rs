@@ -1,6 +1,7 @@
 //! Division of named partitions among the live members of a group.
 //!
-//! **Experimental:** any release may change this module's API or znode layout.
+//! **Experimental:** any release may change this module's API. Its znodes stay readable, unchanged
+//! or through a migration.
 //!
 //! Every process starts a [`Partitioner`] with the same path, and runs a task for each
 //! [`Partition`] that it owns. Any process can read the [`GroupStatus`].

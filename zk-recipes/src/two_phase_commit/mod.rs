@@ -1,6 +1,7 @@
 //! Two-phase commit, which makes changes atomic across several services.
 //!
-//! **Experimental:** any release may change this module's API or znode layout.
+//! **Experimental:** any release may change this module's API. Its znodes stay readable, unchanged
+//! or through a migration.
 //!
 //! A [`TransactionCoordinator`] starts a transaction and names its participants. Each
 //! [`TransactionParticipant`] prepares its change and votes. The transaction commits if all vote

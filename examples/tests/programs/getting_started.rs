@@ -46,5 +46,8 @@ fn guide_shows_this_test() {
     let (_, rest) = section.split_once("```rust\n").unwrap();
     let (sample, _) = rest.split_once("```").unwrap();
     assert!(sample.contains("#[tokio::test"), "{sample}");
-    assert!(include_str!("readme.rs").contains(sample), "{sample}");
+    assert!(
+        include_str!("getting_started.rs").contains(sample),
+        "{sample}"
+    );
 }
