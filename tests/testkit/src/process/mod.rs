@@ -74,8 +74,8 @@ impl Program {
     pub fn built() -> Result<Self, String> {
         let this = std::env::current_exe().map_err(|error| error.to_string())?;
         let mut directories = this.ancestors().skip(1);
-        // Test binaries are in the `deps` directory, and `zk-server` is one level up.
-        let directory = directories.find(|directory| !directory.ends_with("deps"));
+        // Programs are in the profile's directory, and test binaries are below its `build`.
+        let directory = directories.find(|directory| directory.join("build").is_dir());
         let name = format!("zk-server{}", std::env::consts::EXE_SUFFIX);
         let path = directory.unwrap_or(&this).join(name);
         if !path.is_file() {
