@@ -20,7 +20,7 @@ use tests::recipe_support::{ok, start_outage, wait_for, wait_watches};
 use tests::server::TestServer;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use zk_client::{ErrorCode, OpCode, SessionState};
+use zk_client::{OpCode, SessionState};
 use zk_recipes::guard::LockState;
 
 use super::cancel::Scenario;
@@ -422,7 +422,7 @@ async fn fs_r1_fenced_write_by_former_holder_fails(kind: LockKind) {
     let deposed = ok(kind.on(&other, &fixture.path).hold()).await;
     other.delete(deposed.path()).await.unwrap();
     let error = write(&deposed, "deposed").await.unwrap_err();
-    assert_eq!(error.code(), Some(ErrorCode::NO_NODE));
+    assert!(error.is_fenced(), "{error}");
     let last_check = usize::from(kind == LockKind::MultiLock);
     assert_eq!(error.failed_index(), Some(last_check));
     assert_eq!(other.get_data(&register).await.unwrap().data, "next");
