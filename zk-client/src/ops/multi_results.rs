@@ -238,8 +238,8 @@ impl MultiError {
     /// [`is_no_node`](Self::is_no_node) or [`is_bad_version`](Self::is_bad_version), which are about
     /// your own operations.
     ///
-    /// If the session expired while the multi was in flight, the [`outcome`](Self::outcome) is
-    /// unknown: it may have committed before the loss.
+    /// An expiry while the multi is in flight usually appears as a lost connection instead. Either
+    /// way, the [`outcome`](Self::outcome) is then unknown: it may have committed before the loss.
     pub fn is_fenced(&self) -> bool {
         self.error.is_fenced()
     }

@@ -342,7 +342,7 @@ impl<T> Delivery<T> {
     /// A transaction created with the watcher's [`fenced_multi`](GuardWatcher::fenced_multi) method
     /// commits only if this claim is still held. Otherwise, its error
     /// [`is_fenced`](zk_client::MultiError::is_fenced). The first two operations in the transaction
-    /// are the checks that enforce this.
+    /// are the checks that enforce this. They do not notice if another client deletes the item.
     pub fn watcher(&self) -> Option<GuardWatcher> {
         self.receipt.claim.watcher()
     }
