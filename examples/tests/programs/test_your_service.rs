@@ -441,3 +441,23 @@ async fn lost_request_cannot_depend_on_its_result() {
     let server = ZkServer::start().await.unwrap();
     server.drop_next_request(Operation::Create.succeeded(), AfterDrop::Close);
 }
+
+/// The epoch in a handshake's zxid is where a request has its opcode, and 1 means a create.
+#[tokio::test(start_paused = true)]
+async fn reconnect_does_not_use_up_a_fault() -> Result<(), super::BoxError> {
+    let ensemble = ZkEnsemble::start(3).await?;
+    ensemble.wait_until_serving().await;
+    let server = ensemble.member(0).unwrap();
+    let builder = Client::builder(server.connect_string())?.connector(server.connector());
+    let client = builder.connect().await?;
+    client.set_data("/", "").await?;
+    let lost = server.drop_next_reply(Operation::Create, AfterDrop::Close);
+
+    assert!(server.drop_connection(client.session_id()));
+    client.exists("/").await?;
+
+    assert!(!lost.triggered());
+    let error = client.create("/a", "").await.unwrap_err();
+    assert_eq!(error.outcome(), Outcome::Unknown);
+    Ok(())
+}

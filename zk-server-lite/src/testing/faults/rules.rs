@@ -212,6 +212,10 @@ impl<F: Clone> Rules<F> {
     fn matching(&self, session: SessionId, frame: &Bytes) -> Option<(Xid, Vec<u64>)> {
         let mut reader = Reader::new(frame, "Request");
         let header = RequestHeader::decode(&mut reader).ok()?;
+        // A handshake starts with the protocol version 0, and clients count xids from 1.
+        if header.xid == Xid(0) {
+            return None;
+        }
         if header.op == OpCode::MULTI && frame[reader.position()..] == *QUORUM_HEARTBEAT {
             return None;
         }
