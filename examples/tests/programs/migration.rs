@@ -200,7 +200,6 @@ async fn example_for_each_rust_client_library_sees_config_updates() -> Result<()
         "follow_zookeeper_client",
         "follow_zookeeper_async",
         "follow_tokio_zookeeper",
-        "follow_zookeeper",
     ];
     let others: Result<Vec<_>, _> = names.into_iter().map(peer_example).collect();
     let mut programs = others.unwrap();
