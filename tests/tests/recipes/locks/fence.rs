@@ -2,7 +2,7 @@
 
 use testkit::log::LogCapture;
 use testkit::wait::with_timeout;
-use tests::recipe_fixture::LONG_SESSION;
+use tests::recipe_fixture::{LONG_SESSION, wait_state};
 use tests::recipe_support::{ok, setup};
 use tracing::Level;
 use zk_client::{ErrorCode, Outcome};
@@ -44,9 +44,8 @@ async fn expired_session_fences_only_a_fenced_multi() {
     let guard = ok(mutex.acquire()).await;
     let pinned = client.with_session(guard.session_id());
     fixture.kill_session(&client).await;
-    with_timeout(guard.lost()).await;
-    // The node's deletion may be noticed first.
-    with_timeout(async { while pinned.exists("/").await.is_ok() {} }).await;
+    let is_replaced = |session| session != guard.session_id();
+    wait_state(&client, |state| state.session_id().is_some_and(is_replaced)).await;
 
     let rejected = guard.fenced_multi().commit().await.unwrap_err();
     assert!(rejected.is_fenced(), "{rejected}");
