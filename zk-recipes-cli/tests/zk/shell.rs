@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 
 use tempfile::TempDir;
 use testkit::apache::Distribution;
-use testkit::process::{Signal, send_signal};
+use testkit::process::{Signal, isolate, send_signal};
 use testkit::wait::wait_until;
 
 use crate::support::{Fixture, Process, assert_contains, zk};
@@ -415,6 +415,9 @@ fn script_stops_when_no_server_is_reachable() {
 
 #[test]
 fn script_stops_if_stdout_is_closed() {
+    if !isolate(None) {
+        return;
+    }
     let fixture = Fixture::start();
     fixture.zk_ok(&["create", "/a", "x"]);
     let mut shell = fixture.spawn_zk(&["shell"]);

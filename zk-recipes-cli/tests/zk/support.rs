@@ -254,6 +254,9 @@ impl Process {
     }
 
     /// Closes the read end of the stdout pipe.
+    ///
+    /// A process that another test is starting has a copy of it until `exec`. A test in which the
+    /// very next write must fail therefore needs [`testkit::process::isolate`].
     pub(crate) fn close_stdout(&mut self) {
         self.stdout = None;
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
+use testkit::process::isolate;
 use testkit::proxy::{Direction, Proxy};
 use testkit::wait::wait_until;
 use zk_client::{ErrorCode, OpCode};
@@ -234,6 +235,9 @@ fn take_waits_for_items_until_signal_or_timeout() {
 
 #[test]
 fn item_stays_queued_when_stdout_is_closed() {
+    if !isolate(None) {
+        return;
+    }
     let fixture = Fixture::start();
     let mut consumer = fixture.spawn_zk(&["queue", "/a", "take", "--count", "2"]);
     fixture.zk_ok(&["queue", "/a", "put", "1"]);

@@ -6,8 +6,9 @@ const CHILD_VAR: &str = "ZK_TEST_ISOLATED";
 
 /// Reruns the calling test in a new process, and returns `true` only in that process.
 ///
-/// Use this for a test that needs most of the process's file descriptors. `ulimit` has arguments
-/// for the shell command of that name, such as `-n 256`, and requires Unix.
+/// Use this for a test that needs most of the process's file descriptors, or whose descriptors no
+/// other test's child may inherit. `ulimit` has arguments for the shell command of that name, such
+/// as `-n 256`, and requires Unix.
 ///
 /// # Panics
 /// If the test fails in the new process.
