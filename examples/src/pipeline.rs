@@ -15,7 +15,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use zk_recipes::queues::Delivery;
-use zk_recipes::zk_client::Client;
+use zk_recipes::zk_client::{Client, Outcome};
 use zk_recipes::{DistributedBarrier, DistributedQueue, Error, LeaderSelector};
 
 /// Any error of a pipeline process.
@@ -65,7 +65,10 @@ impl Pipeline {
         let selector = LeaderSelector::new(&self.client, format!("{}/coordinator", self.root))?;
         loop {
             match selector.run(|_term| self.run_steps()).await.flatten() {
-                Err(error) if error.is_transient() => eprintln!("coordinator starts over: {error}"),
+                // The steps can be repeated even if a write may have taken effect.
+                Err(error) if error.is_transient() || error.outcome() == Outcome::Unknown => {
+                    eprintln!("coordinator starts over: {error}");
+                }
                 result => return result,
             }
         }

@@ -402,7 +402,8 @@ impl Client {
     /// # Errors
     ///
     /// * [`UnconfirmedItems`](ErrorKind::UnconfirmedItems) if queue items were refused, or not
-    ///   stored in time. The message also says if the close itself was not acknowledged.
+    ///   stored in time. That includes earlier failures that no `flush` has reported. The message
+    ///   also says if the close itself was not acknowledged.
     /// * Otherwise, [`ConnectionLost`](ErrorKind::ConnectionLost) with an unknown outcome if no
     ///   server acknowledged the close. The session may then remain until it times out.
     ///
@@ -426,7 +427,7 @@ impl Client {
             let reason =
                 "no server acknowledged the close; the session may remain until it times out";
             let lost = || Error::connection_lost(OpCode::CLOSE_SESSION, None, Outcome::Unknown);
-            let error = drained.err().unwrap_or_else(lost);
+            let error = drained.err().unwrap_or_else(lost).with_idempotence(true);
             Err(error.with_reason(Some(reason.into())))
         })
     }

@@ -203,6 +203,8 @@ struct ErrorInner {
     /// Whether the error is permanent and must not be retried. This is the case if the client is
     /// closed, or if the request was pinned to a session that has ended.
     permanent: bool,
+    /// Whether the call may be repeated even if it has taken effect.
+    is_idempotent: bool,
     /// The zero-based index of the failed operation in a multi, and the total operation count.
     multi_position: Option<(usize, usize)>,
     /// Whether a fenced multi failed because its sender has lost ownership.
@@ -321,14 +323,24 @@ impl Error {
         self.0.is_fenced
     }
 
-    /// Returns true if the failure is temporary and the same operation may succeed later.
+    /// Returns true if the failure is temporary, and it is safe to repeat the call.
     ///
-    /// As in Curator, the transient errors are connection loss, an unreachable ensemble, an expired
-    /// or moved session, a server-side timeout and throttling. Session expiry is not transient if
-    /// the client [closes on expiry](crate::ExpiryPolicy::Close).
+    /// As in Curator, the temporary failures are connection loss, an unreachable ensemble, an
+    /// expired or moved session, a server-side timeout and throttling. Session expiry is not
+    /// temporary if the client [closes on expiry](crate::ExpiryPolicy::Close).
     ///
-    /// Whether a retry is *safe* also depends on the [`outcome`](Self::outcome).
+    /// A repeat is safe if the [`outcome`](Self::outcome) is `NotDone`, or if the call is a read, a
+    /// write that is marked as `idempotent`, or the `protected` create of an ephemeral node.
     pub fn is_transient(&self) -> bool {
+        self.is_temporary() && (self.outcome() == Outcome::NotDone || self.is_idempotent())
+    }
+
+    pub(crate) fn is_idempotent(&self) -> bool {
+        self.0.is_idempotent
+    }
+
+    /// Like [`is_transient`](Self::is_transient), whether or not a repeat is safe.
+    pub(crate) fn is_temporary(&self) -> bool {
         match self.0.kind {
             _ if self.0.permanent => false,
             ErrorKind::ConnectionLost | ErrorKind::Unreachable(_) | ErrorKind::SessionExpired => {
@@ -387,6 +399,7 @@ impl Error {
             outcome,
             reason: None,
             permanent: false,
+            is_idempotent: false,
             multi_position: None,
             is_fenced: false,
             hints: Hints::default(),
@@ -404,6 +417,13 @@ impl Error {
     /// Marks the error as not retryable.
     pub(crate) fn permanent(mut self) -> Self {
         self.0.permanent = true;
+        self
+    }
+
+    /// Records whether the call may be repeated even if it has taken effect. An operation that
+    /// sends several requests overrides what each of them has recorded.
+    pub(crate) fn with_idempotence(mut self, is_idempotent: bool) -> Self {
+        self.0.is_idempotent = is_idempotent;
         self
     }
 

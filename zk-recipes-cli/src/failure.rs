@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::io::{self, IsTerminal as _, Write};
 
+use zk_client::__private::ErrorExt as _;
 use zk_client::{ErrorCode, ErrorKind, OpCode, Outcome};
 
 use crate::output::escape;
@@ -313,7 +314,7 @@ impl From<zk_client::Error> for Failure {
         };
         let is_refusal = matches!(error.kind(), ErrorKind::Server(_))
             && error.outcome() == Outcome::NotDone
-            && !error.is_transient()
+            && !error.is_temporary()
             && !failure.is_chroot_missing;
         if is_refusal {
             failure.with_kind(FailureKind::Refusal)

@@ -180,10 +180,11 @@
 //! connection can commit late. Its node is deleted after the session timeout or 30 seconds,
 //! whichever is longer.
 //!
-//! Streams, queue consumers and waits keep their progress when a call is canceled, so a `select!`
-//! loop can call them again on each iteration. Calls that queue for a lock, run a selector or enter
-//! a double barrier withdraw instead, and an [`Operation`](operation::Operation) starts over.
-//! [Pin](std::pin::pin) such a future outside the loop, and select on `&mut future`.
+//! Streams, queue consumers and most waits keep their progress when a call is canceled, so a
+//! `select!` loop can call them again on each iteration. Calls that queue for a lock, run a selector
+//! or enter a double barrier withdraw instead, and a barrier's `wait` or an
+//! [`Operation`](operation::Operation) starts over. [Pin](std::pin::pin) such a future outside the
+//! loop, and select on `&mut future`.
 //!
 //! Guards can be dropped anywhere, even outside a runtime. When the client and all its guards are
 //! dropped, the client tries to close its session. If it cannot reach a server within three

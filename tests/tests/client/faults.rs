@@ -49,7 +49,7 @@ async fn fs_c2_protected_create_does_not_duplicate_node_if_reply_is_lost() {
     proxy.drop_next_reply(OpCode::CREATE2, true);
     let error = create().await.unwrap_err();
     assert_eq!(error.outcome(), Outcome::Unknown, "{error}");
-    assert!(error.is_transient());
+    assert!(!error.is_transient());
     assert_sent_and_applied(3).await;
 }
 

@@ -55,7 +55,7 @@ async fn fs_c1_outcome_is_correct_or_unknown_after_mid_frame_disconnect() {
                 assert_eq!(applied, 0, "{direction:?} {offset}: {error}");
             }
             Err(error) => {
-                assert!(error.is_transient(), "{direction:?} {offset}: {error}");
+                assert!(!error.is_transient(), "{direction:?} {offset}: {error}");
                 assert!(
                     (0..=1).contains(&applied),
                     "the write was sent twice; disconnected {direction:?} at byte {offset}"

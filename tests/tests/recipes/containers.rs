@@ -7,7 +7,7 @@ use tests::recipe_support::{anyone, child_names, create, fails, ok, setup, wait_
 use tests::server::{Connect as _, TestServer};
 use zk_client::{Client, CreateMode, OpCode, Outcome, Perms};
 use zk_recipes::atomic::{DistributedAtomicLong, DistributedAtomicValue};
-use zk_recipes::config::TypedNode;
+use zk_recipes::config::{Configuration, TypedNode};
 use zk_recipes::shared::{SharedCount, SharedValue};
 use zk_recipes::{Error, InterProcessMutex};
 
@@ -97,6 +97,59 @@ async fn value_outlives_the_lock_that_created_its_node() {
 }
 
 #[tokio::test]
+async fn value_outlives_a_lock_that_has_not_created_its_child_yet() {
+    let server = start_reaping_server().await;
+    let client = server.client(LONG_SESSION).await;
+    let writer = server.client(LONG_SESSION).await;
+    let mut paths = Vec::from(WRITES.map(|write| format!("/{write:?}")));
+    paths.extend(["/seed".to_owned(), "/config".to_owned()]);
+    for path in &paths {
+        ok(writer.create(path, "").mode(CreateMode::Container)).await;
+    }
+    for (write, path) in WRITES.iter().zip(&paths) {
+        ok(write.apply(&writer, path)).await;
+    }
+    ok(SharedCount::new(&writer, "/seed", VALUE.into())
+        .unwrap()
+        .get())
+    .await;
+    ok(Configuration::start(&writer, "/config")
+        .unwrap()
+        .initialize(&7))
+    .await;
+    ok(writer.close()).await;
+    for path in &paths {
+        let mutex = InterProcessMutex::new(&client, format!("{path}/lock")).unwrap();
+        ok(ok(mutex.acquire()).await.release()).await;
+    }
+    wait_for_reaper(&client).await;
+    for path in &paths {
+        assert_eq!(ok(client.get_data(path)).await.data.last(), Some(&VALUE));
+    }
+}
+
+#[tokio::test]
+async fn leaf_value_is_stored_in_an_empty_node_that_cannot_have_children() {
+    let (fixture, client) = setup("container-leaf").await;
+    for write in [
+        Write::SharedSet,
+        Write::SharedTrySet,
+        Write::CountSet,
+        Write::TypedSet,
+    ] {
+        let denied = format!("{}/denied-{write:?}", fixture.path);
+        create(&client, &denied, "").await;
+        ok(client.set_acl(&denied, [anyone(Perms::READ | Perms::WRITE)])).await;
+        let ephemeral = format!("{}/ephemeral-{write:?}", fixture.path);
+        ok(client.create(&ephemeral, "").mode(CreateMode::Ephemeral)).await;
+        for path in [denied, ephemeral] {
+            ok(write.apply(&client, &path)).await;
+            assert_eq!(ok(client.get_data(&path)).await.data.last(), Some(&VALUE));
+        }
+    }
+}
+
+#[tokio::test]
 async fn write_stores_nothing_if_it_may_not_keep_the_container() {
     let (fixture, client) = setup("container-denied").await;
     let path = &fixture.path;
@@ -142,9 +195,13 @@ async fn values_in_nodes_of_their_own_get_no_persistent_child() {
         ok(write.apply(&writer, &path(write))).await;
         ok(Write::AtomicSet.apply(&writer, &path(write))).await;
     }
+    let empty = format!("{}/empty", fixture.path);
+    let value = DistributedAtomicValue::new(&writer, &empty).unwrap();
+    assert!(ok(value.initialize("")).await);
+    ok(Write::AtomicSet.apply(&writer, &empty)).await;
     ok(writer.close()).await;
-    for write in WRITES {
-        assert_eq!(child_names(&client, &path(write)).await, [""; 0]);
+    for path in WRITES.map(path).iter().chain([&empty]) {
+        assert_eq!(child_names(&client, path).await, [""; 0]);
     }
 }
 

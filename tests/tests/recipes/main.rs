@@ -6,6 +6,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a test failure")]
 
+mod bare_parents;
 mod barriers;
 mod blocking;
 mod cache;
@@ -14,7 +15,9 @@ mod discovery;
 mod jobs;
 mod leader;
 mod locks;
+mod missing_chroot;
 mod nodes;
+mod optional_markers;
 mod partitions;
 mod queues;
 mod seeded;

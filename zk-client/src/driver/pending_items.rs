@@ -25,7 +25,7 @@ enum Phase {
 #[derive(Debug, Default)]
 struct Counts {
     pending: usize,
-    /// The items that have failed since `close` was called. Earlier ones are reported by `flush`.
+    /// The items that have failed without the application being told, or since `close` was called.
     failed: usize,
 }
 
@@ -62,7 +62,15 @@ impl ItemRegistry {
         PendingItems {
             registry: Arc::clone(self),
             count,
-            is_confirmed: false,
+            fate: Fate::Unknown,
+        }
+    }
+
+    /// Stops counting `count` [failed](PendingItems::fail) items, unless the client is closing.
+    pub(crate) fn forget_failed(&self, count: usize) {
+        let mut counts = self.counts.lock();
+        if !self.is_closing() {
+            counts.failed -= count;
         }
     }
 
@@ -73,7 +81,9 @@ impl ItemRegistry {
             return None;
         }
         if counts.pending == 0 {
-            self.phase.send_replace(Phase::Drained { unconfirmed: 0 });
+            self.phase.send_replace(Phase::Drained {
+                unconfirmed: counts.failed,
+            });
             return None;
         }
         self.phase.send_replace(Phase::Draining);
@@ -133,13 +143,34 @@ impl Drop for Drain {
 pub struct PendingItems {
     registry: Arc<ItemRegistry>,
     count: usize,
-    is_confirmed: bool,
+    fate: Fate,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Fate {
+    Unknown,
+    Confirmed,
+    Failed,
 }
 
 impl PendingItems {
     /// Records that the items are in their queue, or that the application has received them.
     pub fn confirm(mut self) {
-        self.is_confirmed = true;
+        self.fate = Fate::Confirmed;
+    }
+
+    /// Records that the items may be lost, and that no caller has learned of that. `close` then
+    /// fails, unless they are [forgotten](crate::__private::ClientExt::forget_failed_items) first.
+    pub fn fail(mut self) {
+        self.fate = Fate::Failed;
+    }
+
+    /// Calls [`confirm`](Self::confirm) or [`fail`](Self::fail), depending on `result`.
+    pub fn settle<E>(self, result: &Result<(), E>) {
+        match result {
+            Ok(()) => self.confirm(),
+            Err(_) => self.fail(),
+        }
     }
 }
 
@@ -147,13 +178,14 @@ impl Drop for PendingItems {
     fn drop(&mut self) {
         let mut counts = self.registry.counts.lock();
         counts.pending -= self.count;
-        if self.registry.phase() != Phase::Draining {
-            return;
+        let is_draining = self.registry.phase() == Phase::Draining;
+        match self.fate {
+            Fate::Confirmed => {}
+            // A caller has received the error.
+            Fate::Unknown if !is_draining => {}
+            Fate::Unknown | Fate::Failed => counts.failed += self.count,
         }
-        if !self.is_confirmed {
-            counts.failed += self.count;
-        }
-        if counts.pending == 0 {
+        if is_draining && counts.pending == 0 {
             self.registry.emptied.notify_one();
         }
     }

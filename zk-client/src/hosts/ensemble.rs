@@ -244,7 +244,7 @@ pub(crate) async fn follow(client: WeakClient) {
             Err(error) => {
                 let delay = backoff.delay(failures, Duration::ZERO);
                 failures = failures.saturating_add(1);
-                if !error.is_transient() && failures.is_power_of_two() {
+                if !error.is_temporary() && failures.is_power_of_two() {
                     let context = "failed to read the ensemble configuration; retrying";
                     strong.report_background_error(context, error);
                 }

@@ -168,6 +168,13 @@ impl<'a> Call<'a> {
         Self { retry_when, ..self }
     }
 
+    /// Makes `error` describe this call.
+    fn describe(&self, error: Error) -> Error {
+        error
+            .with_op_and_path(self.op, owned_client_path(self.path))
+            .with_idempotence(self.retry_when == RetryWhen::Always)
+    }
+
     /// Sends the request, retrying according to the view's retry mode.
     pub(crate) fn send<'s, R: Encode + Sync>(self, request: &'s R) -> CallFuture<'a, 's, R>
     where
@@ -268,14 +275,13 @@ async fn instrumented_attempt<'a, R: Encode + Sync>(
     deadline: Option<Instant>,
     span: Span,
 ) -> Result<Reply<'a>, Error> {
-    let op = attempt.call.op;
-    let path = attempt.call.path;
+    let call = attempt.call;
     let attempt = attempt.instrument(span.clone());
     let result = match deadline {
         None => attempt.await,
         Some(at) => tokio::time::timeout_at(at, attempt)
             .await
-            .unwrap_or_else(|_| Err(Error::deadline_exceeded(op, owned_client_path(path)))),
+            .unwrap_or_else(|_| Err(call.describe(Error::deadline_exceeded(call.op, None)))),
     };
     match &result {
         Ok(Reply { raw, .. }) => {
@@ -315,7 +321,7 @@ impl<'a: 's, 's, R: Encode + Sync> Future for CallFuture<'a, 's, R> {
                 CallFutureInner::Boxed(future) => ready!(future.as_mut().poll(cx)),
             };
             let (error, (call, request, started_at)) = match (result, self.retry_state.take()) {
-                (Err(error), Some(retry_state)) if error.is_transient() => (error, retry_state),
+                (Err(error), Some(retry_state)) if error.is_temporary() => (error, retry_state),
                 (result, _) => return Poll::Ready(result),
             };
             let retrying = async move {
@@ -435,7 +441,7 @@ impl<'a, 's, R: Encode> Attempt<'a, 's, R> {
                     });
                     return Poll::Ready(match result {
                         Ok(raw) => Ok(Reply { raw, op, path }),
-                        Err(error) => Err(error.with_op_and_path(op, owned_client_path(path))),
+                        Err(error) => Err(self.call.describe(error)),
                     });
                 }
             }

@@ -8,6 +8,13 @@ use super::commit_noop;
 use crate::client::Client;
 use crate::error::Error;
 
+impl Client {
+    /// Returns whether the connect string has a chroot that no request has found yet.
+    pub(crate) fn has_unseen_chroot(&self) -> bool {
+        self.view().chroot_len > 0 && !self.error_context().chroot_exists()
+    }
+}
+
 /// Fails with `NO_NODE` if the chroot does not exist. That error is reported for `op` and `path`.
 ///
 /// Requests are retried as `client` retries reads.

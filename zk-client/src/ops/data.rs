@@ -259,6 +259,7 @@ impl<'a> SetData<'a> {
             if let Err(error) = budget.backoff(error, retry_when).await {
                 let error = error
                     .with_earlier_attempts(maybe_applied)
+                    .with_idempotence(self.idempotent)
                     .with_expected_version(self.version);
                 return Err(self.client.add_error_hints(error).await);
             }

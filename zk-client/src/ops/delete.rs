@@ -280,7 +280,12 @@ impl<'a> Delete<'a> {
         {
             cleanup.disarm();
         }
-        match result.map_err(|error| error.with_earlier_attempts(maybe_applied)) {
+        let result = result.map_err(|error| {
+            error
+                .with_earlier_attempts(maybe_applied)
+                .with_idempotence(self.idempotent)
+        });
+        match result {
             Err(error) if self.quietly && error.is_no_node() => Ok(()),
             Err(error) => Err(self
                 .client

@@ -29,13 +29,13 @@
 //!
 //! # What is retried
 //!
-//! Only [transient](crate::Error::is_transient) errors, such as connection loss or a moved session,
-//! are retried. Errors such as `NO_NODE` and `BAD_VERSION` are never retried.
+//! Only [temporary](crate::Error::is_transient) failures, such as connection loss or a moved
+//! session, are retried. Errors such as `NO_NODE` and `BAD_VERSION` are never retried.
 //!
 //! No policy keeps retrying a request that exceeds the server's `jute.maxbuffer`. It fails with
 //! [`RequestClosesConnection`](crate::ErrorKind::RequestClosesConnection).
 //!
-//! Any operation can be retried after a transient error if the request was definitely *not*
+//! Any operation can be retried after a temporary failure if the request was definitely *not*
 //! applied. If the request was sent but no reply arrived, its outcome is *unknown*. In that case,
 //! the behavior depends on the operation:
 //!

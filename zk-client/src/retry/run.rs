@@ -1,6 +1,6 @@
 //! The retry loop, which applies the policy, sleeps between attempts and enforces the deadline.
 //!
-//! The loop considers only two properties of an [`Error`]: whether it is transient, and its
+//! The loop considers only two properties of an [`Error`]: whether it is temporary, and its
 //! outcome. Each operation declares whether it is idempotent by passing a [`RetryWhen`].
 
 use std::sync::Arc;
@@ -38,7 +38,7 @@ impl RetryWhen {
     /// This implements the rules in the [module documentation](super). It does not cover the cases
     /// in which the client must read the node to find out whether a write was applied.
     pub(crate) fn allows(self, error: &Error) -> bool {
-        error.is_transient() && (self == Self::Always || error.outcome() == Outcome::NotDone)
+        error.is_temporary() && (self == Self::Always || error.outcome() == Outcome::NotDone)
     }
 }
 
@@ -158,6 +158,7 @@ impl Retry {
             };
             maybe_applied |= error.outcome() != Outcome::NotDone;
             if let Err(error) = budget.backoff(error, retry_when).await {
+                let error = error.with_idempotence(retry_when == RetryWhen::Always);
                 return Err(error.with_earlier_attempts(maybe_applied));
             }
         }

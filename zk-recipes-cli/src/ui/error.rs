@@ -6,6 +6,7 @@ use axum::Json;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
+use zk_client::__private::ErrorExt as _;
 use zk_client::{Error, ErrorCode, ErrorKind, OpCode};
 
 use crate::failure::{Failure, REPLY_TOO_LARGE_MESSAGE};
@@ -43,7 +44,7 @@ impl From<Error> for ApiError {
             ErrorKind::Server(ErrorCode::NO_NODE) => StatusCode::NOT_FOUND,
             ErrorKind::Server(ErrorCode::BAD_VERSION) => NODE_CHANGED,
             ErrorKind::Server(ErrorCode::NO_AUTH) => StatusCode::FORBIDDEN,
-            _ if error.is_transient() => StatusCode::SERVICE_UNAVAILABLE,
+            _ if error.is_temporary() => StatusCode::SERVICE_UNAVAILABLE,
             ErrorKind::Server(_) => StatusCode::CONFLICT,
             ErrorKind::BadPath(_) | ErrorKind::RequestTooLarge { .. } => StatusCode::BAD_REQUEST,
             _ => StatusCode::BAD_GATEWAY,

@@ -57,3 +57,12 @@ async fn atomic_long_interoperates_with_curator() {
     assert_eq!(atomic(&["add", "-6"]).stdout_text(), "-1\n");
     assert_eq!(java.add("long", "/a", -1, 1).await, -2);
 }
+
+#[test]
+fn count_get_stores_nothing_in_an_empty_node() {
+    let fixture = Fixture::start();
+    fixture.zk_ok(&["create", "/a"]);
+    let expected = "zk: /a: the node is empty, so it has no count; use `set` to store one\n";
+    fixture.zk(&["count", "/a", "get"]).assert_exit(1, expected);
+    assert_eq!(fixture.zk(&["get", "/a"]).stdout_text(), "");
+}

@@ -10,6 +10,7 @@ use super::value::DistributedAtomicValue;
 use crate::error::{Error, ErrorKind, ValueError};
 use crate::locks::InterProcessMutex;
 use crate::operation::Operation;
+use crate::znode::keeper::{Children, Encoding};
 
 macro_rules! atomic_number {
     ($(#[$attr:meta])* $name:ident, $number:ident) => {
@@ -26,8 +27,9 @@ macro_rules! atomic_number {
             ///
             /// Returns [`BadPath`](ErrorKind::BadPath) if the path is malformed.
             pub fn new<'p>(client: &Client, path: impl IntoPath<'p>) -> Result<Self, Error> {
-                let value = DistributedAtomicValue::new(client, path)?;
-                Ok(Self { value })
+                let path = path.into_path();
+                DistributedAtomicValue::at(client, &path, Children::Markers, Encoding::NeverEmpty)
+                    .map(|value| Self { value })
             }
 
             /// Sets a lock that updates fall back to after repeated conflicts.
@@ -181,8 +183,10 @@ macro_rules! atomic_number {
                     .and_then(|set| Ok(set.is_some()))
             }
 
-            /// Creates the node with the value `number`. Returns `false` if the node already
-            /// exists.
+            /// Stores `number`, unless the counter has a value. Returns whether it did.
+            ///
+            /// An empty node that has never been written, such as the parent of a lock, has no
+            /// value.
             ///
             /// # Errors
             ///
@@ -190,7 +194,7 @@ macro_rules! atomic_number {
             ///
             /// # Cancellation
             ///
-            /// If the future is dropped, the node may or may not have been created.
+            /// If the future is dropped, the number may or may not have been stored.
             pub fn initialize(&self, number: $number) -> Operation<'_, bool> {
                 self.value.initialize(number.to_be_bytes().to_vec())
             }

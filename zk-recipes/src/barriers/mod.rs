@@ -9,6 +9,7 @@ mod double_barrier;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use zk_client::__private::ErrorExt as _;
 use zk_client::{Client, ErrorCode, EventKind, MultiError, ZPath};
 
 use crate::session::{AttemptError, ConnectionMonitor, ConnectionState};
@@ -108,5 +109,5 @@ async fn should_retry(client: &Client, attempt_error: &AttemptError) -> bool {
     if error.code() == Some(ErrorCode::NOT_READ_ONLY) {
         return ConnectionMonitor::new(client).wait_connected().await != ConnectionState::Closed;
     }
-    error.is_transient()
+    error.is_temporary()
 }

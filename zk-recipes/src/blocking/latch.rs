@@ -26,7 +26,8 @@ use crate::sync::Mutex;
 /// term that still has guards lasts until they are dropped.
 ///
 /// If a thread panics while it has a guard, the latch logs a warning and [resigns](Self::resign).
-/// Any remaining clone keeps it in the election.
+/// Any remaining clone keeps it in the election, but it gives up each term after five seconds until
+/// a thread takes a guard again.
 ///
 /// ```
 /// # let server = zk_server_lite::ZkServer::start_blocking()?;

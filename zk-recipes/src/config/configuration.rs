@@ -20,7 +20,7 @@ use zk_client::{Client, CreateMode, ErrorCode, IntoPath};
 use zk_proto::{ZPath, ZPathBuf};
 
 use super::deserializer::from_tree;
-use super::loader::{Loader, check_not_deleted, has_content};
+use super::loader::{Loader, check_not_deleted, has_content, is_initialized};
 use super::plan::{Op, plan, simulate};
 use crate::cache::tree_cache::diff::TreeDiff;
 use crate::cache::tree_cache::node::CachedNode;
@@ -346,7 +346,7 @@ impl<T> Configuration<T> {
     where
         T: Send + Sync,
     {
-        Operation::read(&self.inner.user_client, self.path().as_str(), async {
+        Operation::query(&self.inner.user_client, self.path().as_str(), async {
             self.commit_noop().await?;
             let (reply_tx, reply_rx) = oneshot::channel();
             // If the task has stopped, `reply_tx` is dropped and the receive below fails.
@@ -480,6 +480,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
                 flag.clear();
             }
         })
+        .in_chroot()
     }
 
     /// Applies `change` to the value in `tree`. Returns the result and the multi that stores it.
@@ -500,7 +501,8 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
 
     /// Writes the initial value, with one node per key.
     ///
-    /// Returns `false` without writing anything if the root node already has keys or data.
+    /// Returns `false` without writing anything if the root node already has keys or data. An empty
+    /// node that `value` has no key for, such as the parent of a lock, does not count.
     ///
     /// # Errors
     ///
@@ -521,13 +523,16 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
             let mut conflicts = ConflictCounter::default();
             loop {
                 tree_cache.sync().await?;
-                if tree_cache.watcher().with_tree(has_content) {
+                if tree_cache
+                    .watcher()
+                    .with_tree(|tree| is_initialized(tree, &new))
+                {
                     // This server may not have seen yet that the content was deleted.
                     self.commit_noop().await?;
                     tree_cache.sync().await?;
                 }
                 let tree = tree_cache.watcher().with_tree(Tree::clone);
-                if has_content(&tree) {
+                if is_initialized(&tree, &new) {
                     return Ok(false);
                 }
                 let ops = plan(&tree, None, &new)?;
@@ -541,6 +546,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
                 flag.clear();
             }
         })
+        .idempotent()
     }
 
     fn to_json(&self, value: &T) -> Result<serde_json::Value, Error> {

@@ -21,6 +21,7 @@ use crate::cache::tree_cache::record::Record;
 use crate::cache::tree_cache::tree::{Entry, Tree, child_path};
 use crate::error::{ConfigurationError, Error, ErrorKind, ValueError};
 use crate::znode::ANY_VERSION;
+use crate::znode::keeper::KEEPER_NAME;
 
 const EMPTY_OBJECT: &str = "{}";
 
@@ -110,7 +111,14 @@ pub(super) fn plan(tree: &Tree, old: Option<&Value>, new: &Value) -> Result<Vec<
     {
         planner.set(&path, root, EMPTY_OBJECT.to_owned())?;
     }
+    if tree.root().is_some_and(may_be_container) {
+        planner.keep_root(tree);
+    }
     Ok(planner.0)
+}
+
+fn may_be_container(entry: &Entry) -> bool {
+    entry.record.stat().version == 0 && entry.record.data().is_empty()
 }
 
 fn is_empty_object(entry: &Entry) -> bool {
@@ -165,6 +173,16 @@ impl Planner {
     fn create(&mut self, path: String, value: &Value) {
         let kind = OpKind::Create(value.to_string());
         self.0.push(Op { path, kind });
+    }
+
+    /// Adds the [keeper](crate::znode::keeper) if the value is stored in the root node itself.
+    fn keep_root(&mut self, tree: &Tree) {
+        let root = tree.path();
+        let keeper = child_path(&root, KEEPER_NAME);
+        let is_set = |op: &Op| op.path == root && matches!(op.kind, OpKind::Set(..));
+        if self.0.iter().any(is_set) && simulate(tree, &self.0).get(&keeper).is_none() {
+            self.add(&keeper, OpKind::Create(String::new()));
+        }
     }
 
     fn diff(

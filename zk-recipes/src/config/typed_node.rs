@@ -1,5 +1,6 @@
 //! `TypedNode`: a typed value stored in a single node.
 
+use std::any::TypeId;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
@@ -15,6 +16,7 @@ use crate::operation::Operation;
 use crate::session::with_unlimited_retry;
 use crate::stream::Changes;
 use crate::sync::Mutex;
+use crate::znode::keeper::{Children, Encoding};
 use crate::znode::wait_until::NodeWatch;
 
 /// A node that holds a value of type `T`, encoded as JSON or in another [`Format`].
@@ -53,12 +55,15 @@ use crate::znode::wait_until::NodeWatch;
 /// decide what to do.
 ///
 /// A [`DistributedAtomicValue`] can also resolve that case, but needs a child node to do so. A
-/// `TypedNode` creates no children, so the node can be ephemeral and any client can delete it. As
+/// `TypedNode` creates no such child, so the node can be ephemeral and any client can delete it. As
 /// in Curator, an update checks only the version, which a re-created node may share with the old
 /// one.
 ///
-/// The exception is an empty node that has had children, such as the parent of a lock. The server
-/// might delete that container, so the first write adds a persistent child, as a
+/// # Empty nodes
+///
+/// An empty node that has never been written, such as the parent of a lock, has no JSON value, so
+/// it counts as missing. Any other format is given the empty data. The server might delete such a
+/// node, so the first write adds a persistent child, as a
 /// [`SharedValue`](crate::shared::SharedValue) does.
 #[derive(Debug)]
 #[doc(alias("ModeledFramework", "VersionedModeledFramework", "ModelSpec", "ZNode"))]
@@ -107,12 +112,21 @@ impl<T, F: Format<T>> TypedNode<T, F> {
         path: impl IntoPath<'p>,
         format: F,
     ) -> Result<Self, Error> {
+        let path = path.into_path();
         Ok(Self {
-            value: DistributedAtomicValue::without_markers(client, path)?,
+            value: DistributedAtomicValue::at(client, &path, Children::None, Self::encoding())?,
             client: client.clone(),
             format,
             value_type: PhantomData,
         })
+    }
+
+    fn encoding() -> Encoding {
+        if TypeId::of::<F>() == TypeId::of::<Json>() {
+            Encoding::NeverEmpty
+        } else {
+            Encoding::Bytes
+        }
     }
 
     /// Returns the path of the node.
@@ -157,7 +171,7 @@ impl<T, F: Format<T>> TypedNode<T, F> {
         self.write(value, |data| self.value.set(data))
     }
 
-    /// Creates the node with `value`. Returns `false` if the node already exists.
+    /// Stores `value`, unless the node [has one](Self#empty-nodes). Returns whether it did.
     ///
     /// # Errors
     ///
@@ -165,7 +179,7 @@ impl<T, F: Format<T>> TypedNode<T, F> {
     ///
     /// # Cancellation
     ///
-    /// If the future is dropped, the node may or may not have been created.
+    /// If the future is dropped, the value may or may not have been stored.
     pub fn initialize(&self, value: &T) -> Operation<'_, bool> {
         self.write(value, |data| self.value.initialize(data))
     }
@@ -272,6 +286,7 @@ impl<T, F: Format<T>> TypedNode<T, F> {
         let source = Source {
             client: with_unlimited_retry(&self.client),
             path: self.path().to_owned(),
+            encoding: Self::encoding(),
             watch: NodeWatch::default(),
             last: None,
         };
@@ -324,6 +339,7 @@ fn deserialize<T>(format: &impl Format<T>, path: ZPath<'_>, data: &[u8]) -> Resu
 struct Source {
     client: Client,
     path: ZPathBuf,
+    encoding: Encoding,
     watch: NodeWatch,
     /// The revision that was last yielded.
     last: Option<Revision>,
@@ -350,6 +366,7 @@ async fn next_data(mut source: Source) -> (Result<Option<Bytes>, Error>, Source)
     let changed = source
         .watch
         .wait(&source.client, source.path.as_path(), |node| {
+            let node = node.filter(|node| source.encoding.has_value(node));
             let revision = node.map_or(Revision::Missing, |node| Revision::Present {
                 czxid: node.stat.czxid,
                 mzxid: node.stat.mzxid,

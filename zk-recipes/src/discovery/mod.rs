@@ -188,7 +188,7 @@ impl<T> ServiceDiscovery<T> {
     /// Cancel safe.
     #[doc(alias = "queryForNames")]
     pub fn names(&self) -> Operation<'_, Vec<String>> {
-        Operation::read(&self.client, self.base.as_str(), async {
+        Operation::query(&self.client, self.base.as_str(), async {
             let client = with_unlimited_retry(&self.client);
             let names = child_names(&client, self.path()).await;
             let mut names = names.map_err(|error| Error::from_client(&self.base, error))?;
@@ -254,7 +254,7 @@ impl<T: DeserializeOwned + Send> ServiceDiscovery<T> {
     /// Cancel safe.
     #[doc(alias = "queryForInstances")]
     pub fn instances<'a>(&'a self, name: &'a str) -> Operation<'a, Vec<ServiceInstance<T>>> {
-        Operation::read(&self.client, child_path(self.path(), name), async move {
+        Operation::query(&self.client, child_path(self.path(), name), async move {
             let service = Service::new(self.path(), name)?;
             let client = with_unlimited_retry(&self.client);
             let nodes = read_readable_children(&client, service.path.as_path()).await;
@@ -290,7 +290,7 @@ impl<T: DeserializeOwned + Send> ServiceDiscovery<T> {
         name: &'a str,
         id: &'a str,
     ) -> Operation<'a, Option<ServiceInstance<T>>> {
-        Operation::read(&self.client, child_path(self.path(), name), async move {
+        Operation::query(&self.client, child_path(self.path(), name), async move {
             let service = Service::new(self.path(), name)?;
             let path = validate_child_path(service.path.as_path(), id)?;
             let client = with_unlimited_retry(&self.client);

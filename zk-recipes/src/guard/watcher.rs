@@ -120,7 +120,7 @@ impl GuardWatcher {
             }
             StopReason::Lost(loss) => ErrorKind::Lost(loss),
         };
-        self.add_loss_detail(Error::new(self.recipe_path(), kind).with_outcome(outcome))
+        self.add_loss_detail(Error::new(self.recipe_path(), kind).with_stopped_work(outcome))
     }
 
     /// Returns a stream of changes to the lock's state. See

@@ -107,10 +107,11 @@ impl ScheduledJob {
     /// Stops this replica. The others continue to run the job.
     ///
     /// A run in progress has its [token](Run::cancellation_token) canceled, and is dropped after
-    /// the [grace period](JobBuilder::grace_period). Unless it returns `Ok` by then, it counts as
-    /// [interrupted](super::RunOutcome::Interrupted). This call returns within the grace period
-    /// plus five seconds, even during an outage. A run that blocks its thread cannot be dropped; it
-    /// keeps the lock, and [`Client::close`] waits for it.
+    /// the [grace period](JobBuilder::grace_period). It counts as
+    /// [interrupted](super::RunOutcome::Interrupted), unless it has never asked for that token and
+    /// returns `Ok` by then. This call returns within the grace period plus five seconds, even
+    /// during an outage. A run that blocks its thread cannot be dropped; it keeps the lock, and
+    /// [`Client::close`] waits for it.
     ///
     /// # Errors
     ///
@@ -195,10 +196,11 @@ impl JobBuilder {
 
     /// Limits the duration of a run. By default, there is no limit.
     ///
-    /// After `timeout`, the run's [token](Run::cancellation_token) is canceled. Unless it returns
-    /// `Ok` within the [grace period](Self::grace_period), it has [timed
-    /// out](super::RunOutcome::TimedOut), which counts as a failure. It is then dropped, along with
-    /// the tasks that its guard has spawned. Blocking code keeps the lock until it returns.
+    /// After `timeout`, the run's [token](Run::cancellation_token) is canceled. After the [grace
+    /// period](Self::grace_period), it is dropped, along with the tasks that its guard has spawned.
+    /// Blocking code keeps the lock until it returns. The run has [timed
+    /// out](super::RunOutcome::TimedOut), which counts as a failure, unless it has never asked for
+    /// the token and returns `Ok` within the grace period.
     #[doc(alias = "activeDeadlineSeconds")]
     pub fn run_timeout(mut self, timeout: Duration) -> Self {
         self.run_timeout = Some(timeout);

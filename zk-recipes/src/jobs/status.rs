@@ -179,7 +179,7 @@ pub struct RunRecord {
 pub enum RunOutcome {
     /// The run has not ended. If its replica has crashed, this lasts until the session expires.
     Running,
-    /// The job returned `Ok`.
+    /// The job returned `Ok`, and cannot have [stopped early](super::Run::cancellation_token).
     Succeeded,
     /// The job returned an error or panicked. Contains the message and its causes, shortened in the
     /// middle to 1,000 characters.
@@ -211,7 +211,7 @@ impl JobStatus {
     pub fn read<'p>(client: &Client, path: impl IntoPath<'p>) -> Operation<'static, Option<Self>> {
         let view = with_unlimited_retry(client);
         let path = path.into_path().into_owned();
-        Operation::read(client, path.clone(), async move {
+        Operation::query(client, path.clone(), async move {
             Self::fetch(&view, &path).await
         })
     }

@@ -156,7 +156,9 @@ impl LeaderSelectorHandle {
             .selector
             .grace_period()
             .saturating_add(SHUTDOWN_TIMEOUT);
-        Operation::detached(&queue.user_client, queue.path.as_str(), shutdown).timeout(timeout)
+        Operation::detached(&queue.user_client, queue.path.as_str(), shutdown)
+            .idempotent()
+            .timeout(timeout)
     }
 
     /// Waits until the selector has stopped, without asking it to.

@@ -367,7 +367,7 @@ async fn signal_job(
         }
         _ => candidate.error(ElectionError::Interrupted),
     };
-    error.with_outcome(Outcome::Unknown)
+    error.with_stopped_work(Outcome::Unknown)
 }
 
 /// Completes when the term's safety deadline is at most `warning` away.

@@ -29,6 +29,7 @@ mod selector;
 mod state;
 mod term_end;
 pub(crate) mod wording;
+mod worker;
 
 pub use handle::LeaderSelectorHandle;
 pub use job::LeaderTerm;

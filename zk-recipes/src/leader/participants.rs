@@ -9,7 +9,7 @@ use crate::operation::Operation;
 
 /// Returns the current leader, or `None` if the queue is empty.
 pub(super) fn leader(queue: &WaitQueue) -> Operation<'_, Option<Participant>> {
-    Operation::read(&queue.user_client, queue.path.as_str(), async {
+    Operation::query(&queue.user_client, queue.path.as_str(), async {
         let result = read_leader(queue).await;
         result.map_err(|error| Error::from_client(queue.path(), error))
     })

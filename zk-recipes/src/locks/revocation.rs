@@ -63,6 +63,7 @@ impl Revoker {
             path.clone(),
             Self::revoke(with_unlimited_retry(client), path),
         )
+        .idempotent()
     }
 
     async fn revoke(client: Client, path: String) -> Result<(), Error> {

@@ -105,7 +105,7 @@ impl Group {
     /// Cancel safe.
     #[doc(alias = "getCurrentMembers")]
     pub fn members(&self) -> Operation<'_, Vec<Member>> {
-        Operation::read(&self.client, self.path.as_str(), async {
+        Operation::query(&self.client, self.path.as_str(), async {
             let client = with_unlimited_retry(&self.client);
             let children = read_readable_children(&client, self.path()).await;
             let children = children.map_err(|error| Error::from_client(&self.path, error))?;

@@ -17,10 +17,11 @@ use pin_project_lite::pin_project;
 use tokio::sync::watch;
 use tokio::task::coop;
 use tokio::time::Instant;
-use zk_client::__private::RetryTracker;
+use zk_client::__private::{ClientExt as _, RetryTracker};
 use zk_client::{Client, Outcome};
 
 use crate::error::{Error, ErrorKind};
+use crate::session::with_unlimited_retry;
 
 /// How long closing a recipe waits for the server by default.
 pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -89,6 +90,8 @@ struct Limits<'a> {
     client: Client,
     path: Cow<'a, str>,
     effect: Effect,
+    is_idempotent: bool,
+    needs_chroot: bool,
     time_limit: Option<TimeLimit>,
 }
 
@@ -159,6 +162,15 @@ impl<'a, T: Send + 'a> Operation<'a, T> {
         Self::new(client, path, Effect::Read, work)
     }
 
+    /// Like [`read`](Self::read), for an operation that reports what the server has stored.
+    pub(crate) fn query(
+        client: &Client,
+        path: impl Into<Cow<'a, str>>,
+        work: impl Future<Output = Result<T, Error>> + Send + 'a,
+    ) -> Self {
+        Self::read(client, path, work).in_chroot()
+    }
+
     /// Creates an operation that writes. Once `work` is dropped, it must not send further writes
     /// that could make it take effect.
     pub(crate) fn write(
@@ -191,13 +203,16 @@ impl<'a, T: Send + 'a> Operation<'a, T> {
         Self::new(client, path, Effect::Detached, work)
     }
 
-    /// Like [`detached`](Self::detached), with a default timeout of [`SHUTDOWN_TIMEOUT`].
+    /// Like [`detached`](Self::detached), for a release. It is idempotent, and has a default
+    /// timeout of [`SHUTDOWN_TIMEOUT`].
     pub(crate) fn shutdown(
         client: &Client,
         path: impl Into<Cow<'a, str>>,
         work: impl Future<Output = Result<T, Error>> + Send + 'a,
     ) -> Self {
-        Self::detached(client, path, work).timeout(SHUTDOWN_TIMEOUT)
+        Self::detached(client, path, work)
+            .idempotent()
+            .timeout(SHUTDOWN_TIMEOUT)
     }
 
     fn new(
@@ -212,10 +227,24 @@ impl<'a, T: Send + 'a> Operation<'a, T> {
                 client: client.clone(),
                 path: path.into(),
                 effect,
+                is_idempotent: false,
+                needs_chroot: false,
                 time_limit: None,
             },
             is_bounded: false,
         }
+    }
+
+    /// Declares that the call may be repeated even if it has taken effect.
+    pub(crate) fn idempotent(mut self) -> Self {
+        self.limits.is_idempotent = true;
+        self
+    }
+
+    /// Makes the operation fail if the chroot is missing, where every recipe would look empty.
+    pub(crate) fn in_chroot(mut self) -> Self {
+        self.limits.needs_chroot = true;
+        self
     }
 
     /// Converts the result, keeping the operation's limits and outcome reporting.
@@ -285,11 +314,16 @@ impl<'a> Limits<'a> {
     ) -> BoxFuture<'a, Result<(), Error>> {
         let mut tracker = RetryTracker::new(&self.client);
         let Self {
+            client,
             path,
             mut effect,
+            is_idempotent,
+            needs_chroot,
             time_limit,
-            ..
         } = self;
+        if needs_chroot && client.has_unseen_chroot() {
+            work = Box::pin(after_chroot_check(client, path.clone(), work));
+        }
         let timeout = time_limit.map(TimeLimit::timeout_from_now);
         // No reply could arrive in time, so sending the write would only make its outcome unknown.
         let is_unsent = timeout == Some(Duration::ZERO) && matches!(effect, Effect::Write(_));
@@ -307,7 +341,9 @@ impl<'a> Limits<'a> {
             tokio::select! {
                 biased;
                 result = &mut work => return match effect {
-                    effect if effect.may_have_written() => result,
+                    effect if effect.may_have_written() => {
+                        result.map_err(|error| error.with_idempotence(is_idempotent))
+                    }
                     _ => result.map_err(|error| error.with_outcome(Outcome::NotDone)),
                 },
                 () = tracker.exhausted() => {}
@@ -320,7 +356,9 @@ impl<'a> Limits<'a> {
                 effect if effect.may_have_written() => error.outcome(),
                 _ => Outcome::NotDone,
             };
-            let error = Error::new(path, ErrorKind::Request(error)).with_outcome(outcome);
+            let error = Error::new(path, ErrorKind::Request(error))
+                .with_outcome(outcome)
+                .with_idempotence(is_idempotent);
             let hint = "no time was left, so nothing was sent; allow for a round trip";
             Err(if is_unsent {
                 error.with_hint(hint)
@@ -329,6 +367,16 @@ impl<'a> Limits<'a> {
             })
         })
     }
+}
+
+async fn after_chroot_check(
+    client: Client,
+    path: Cow<'_, str>,
+    work: BoxFuture<'_, Result<(), Error>>,
+) -> Result<(), Error> {
+    let checked = with_unlimited_retry(&client).check_chroot().await;
+    checked.map_err(|error| Error::from_client(path, error).with_outcome(Outcome::NotDone))?;
+    work.await
 }
 
 // The struct implies `T: 'a`. If this impl repeated the bound, rustc could not prove that a `join!`

@@ -55,6 +55,7 @@ impl RecipeTask {
             self.shutdown.token().cancel();
             self.stopped().await
         })
+        .idempotent()
     }
 
     /// Waits until the task has ended, and returns its result.

@@ -76,7 +76,7 @@ impl PartitionSet {
     ///
     /// Cancel safe.
     pub fn names(&self) -> Operation<'_, Vec<String>> {
-        Operation::read(&self.client, self.paths.root.as_str(), async {
+        Operation::query(&self.client, self.paths.root.as_str(), async {
             let client = with_unlimited_retry(&self.client);
             client.sync(&self.paths.set).await?;
             match self.read(&client).await? {

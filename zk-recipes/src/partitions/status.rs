@@ -112,7 +112,7 @@ impl GroupStatus {
     pub fn read<'p>(client: &Client, path: impl IntoPath<'p>) -> Operation<'static, Self> {
         let view = with_unlimited_retry(client);
         let path = path.into_path().into_owned();
-        Operation::read(client, path.clone(), async move {
+        Operation::query(client, path.clone(), async move {
             Self::fetch(&view, &Paths::new(&path)?).await
         })
     }

@@ -142,7 +142,8 @@ impl<Q: RawQueue> QueueBuilder<Q> {
     ///
     /// A queue handle and its clones never exceed the limit. As in Curator, producers that were
     /// built separately may each see the same free capacity and together exceed it. Requeued items
-    /// are exempt. Setting a limit costs one extra read per put, which concurrent puts share.
+    /// are exempt. Setting a limit costs one extra read per put, which counts every child of the
+    /// queue's path.
     #[doc(alias = "maxItems")]
     pub fn max_items(mut self, items: u32) -> Self {
         self.options.max_items = Some(items);

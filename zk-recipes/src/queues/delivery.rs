@@ -159,7 +159,8 @@ impl Delivery<AnyValue> {
         !self.receipt.claim.is_at_least_once()
     }
 
-    /// Adds an item that was removed and never delivered to the end of its queue.
+    /// Adds an item that was removed and never delivered to the end of its queue. If that fails, so
+    /// does the client's `close`.
     pub(super) async fn put_back(&mut self) -> Result<(), Error> {
         let receipt = &mut self.receipt;
         let claim = &receipt.claim;
@@ -170,11 +171,11 @@ impl Delivery<AnyValue> {
             data: store.encode(&receipt.data, claim.history),
         };
         let pending = receipt.pending.take();
-        claim.finish(receipt.index, Some(target), &written).await?;
+        let result = claim.finish(receipt.index, Some(target), &written).await;
         if let Some(pending) = pending {
-            pending.confirm();
+            pending.settle(&result);
         }
-        Ok(())
+        result
     }
 
     /// Returns the error for a removed item that may or may not have been put back.
@@ -340,9 +341,9 @@ impl<T> Delivery<T> {
     /// consumer.
     ///
     /// A transaction created with the watcher's [`fenced_multi`](GuardWatcher::fenced_multi) method
-    /// commits only if this claim is still held. Otherwise, its error
-    /// [`is_fenced`](zk_client::MultiError::is_fenced). The first two operations in the transaction
-    /// are the checks that enforce this. They do not notice if another client deletes the item.
+    /// commits only if this claim is still held, and the item still exists. Otherwise, its error
+    /// [`is_fenced`](zk_client::MultiError::is_fenced). The first three operations in the
+    /// transaction are the checks that enforce this.
     pub fn watcher(&self) -> Option<GuardWatcher> {
         self.receipt.claim.watcher()
     }
@@ -583,10 +584,12 @@ impl Receipt {
         let task = tokio::spawn(async move {
             BackgroundResult::new(&client, MOVE_FAILED_MESSAGE, moved.await)
         });
+        let client = store.client.clone();
         Operation::detached(&store.user_client, path.clone(), async move {
-            task.await
-                .map_err(|_| runtime_shutdown_error(path))?
+            let result = task.await.map_err(|_| runtime_shutdown_error(path))?;
+            result
                 .into_result()
+                .inspect_err(|_| client.forget_failed_items(1))
         })
     }
 }
@@ -622,7 +625,7 @@ impl ClaimRunner {
             span.in_scope(work)
         };
         match watcher {
-            Some(watcher) => watcher.spawn_blocking(store.path.as_str(), Box::new(work)),
+            Some(watcher) => watcher.spawn_blocking(store.path.as_str(), Box::new(work), None),
             None => Task::new(
                 store.path.as_str(),
                 tokio::task::spawn_blocking(|| Ok(work())),
@@ -655,7 +658,7 @@ impl Supervisor for ClaimRunner {
     }
 }
 
-/// Applies `action` to the item at `index` in the claimed node, and then confirms `pending`.
+/// Applies `action` to the item at `index` in the claimed node, and then settles `pending`.
 async fn apply(
     claim: Arc<Claim>,
     index: usize,
@@ -689,10 +692,10 @@ async fn apply(
         Action::DeadLetter => move_to(&store.dead_letter_path, History::default()),
     };
     let finished = claim.finish(index, target, &written).await;
-    finished.inspect_err(|error| claim.log_loss(error))?;
     if let Some(pending) = pending {
-        pending.confirm();
+        pending.settle(&finished);
     }
+    finished.inspect_err(|error| claim.log_loss(error))?;
     claim.unfinished.fetch_sub(1, Ordering::Relaxed);
     if is_exhausted || action == Action::DeadLetter {
         telemetry::count_dead_letter(store.path());

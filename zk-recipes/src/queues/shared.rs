@@ -34,7 +34,7 @@ impl Shared {
         &'a self,
         query: impl Future<Output = Result<T, Error>> + Send + 'a,
     ) -> Operation<'a, T> {
-        Operation::read(&self.store.user_client, self.store.path.as_str(), query)
+        Operation::query(&self.store.user_client, self.store.path.as_str(), query)
     }
 
     // The following methods are here because the queue types are generic. As methods of those
@@ -60,14 +60,14 @@ impl Shared {
         let store = &self.store;
         let id = id.to_owned();
         let remove = |written| async move { store.remove(&id, &written).await };
-        Operation::staged_write(&store.user_client, store.path.as_str(), remove)
+        Operation::staged_write(&store.user_client, store.path.as_str(), remove).in_chroot()
     }
 
     /// Waits for all background puts and acks, and then reports the failures that `failures` has
     /// not seen.
     pub(super) fn flush<'a>(&'a self, failures: &'a FailureCursor) -> Operation<'a, ()> {
-        let flushed = failures.report_after(self.wait_idle());
-        Operation::detached(&self.store.user_client, self.store.path.as_str(), flushed)
+        let flushed = failures.report_after(&self.store.client, self.wait_idle());
+        Operation::detached(&self.store.user_client, self.store.path.as_str(), flushed).idempotent()
     }
 
     async fn wait_idle(&self) -> Result<(), Error> {

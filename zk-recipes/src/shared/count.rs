@@ -9,6 +9,7 @@ use super::value::{SharedValue, VersionedValue};
 use crate::error::{Error, ErrorKind, ValueError};
 use crate::operation::Operation;
 use crate::stream::Changes;
+use crate::znode::keeper::Encoding;
 use crate::znode::wait_until::NodeWatch;
 
 /// An integer that multiple clients can read, set and watch.
@@ -34,7 +35,8 @@ use crate::znode::wait_until::NodeWatch;
 /// ```
 ///
 /// Clones share the same state. The count is not cached, so every read goes to the server. If the
-/// node does not exist, a read creates it with the seed value.
+/// node does not exist, a read creates it with the seed value. A read also stores the seed in an
+/// empty node that has never been written, such as the parent of a lock.
 #[derive(Clone, Debug)]
 #[doc(alias = "SharedCountReader")]
 pub struct SharedCount {
@@ -58,14 +60,18 @@ pub struct VersionedCount {
 impl SharedCount {
     /// Creates a handle to the count at `path` without contacting the server.
     ///
-    /// If a later read finds that the node does not exist, it creates the node with the value
-    /// `seed`.
+    /// If a later read finds no count there, it stores `seed`.
     ///
     /// # Errors
     ///
     /// Returns [`BadPath`](ErrorKind::BadPath) if the path is malformed.
     pub fn new<'p>(client: &Client, path: impl IntoPath<'p>, seed: i32) -> Result<Self, Error> {
-        let value = SharedValue::new(client, path, encode(seed))?;
+        let value = SharedValue::at(
+            client,
+            &path.into_path(),
+            encode(seed).into(),
+            Encoding::NeverEmpty,
+        )?;
         Ok(Self { value })
     }
 
@@ -87,7 +93,7 @@ impl SharedCount {
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. If the future is dropped, a missing node may still have been created.
+    /// Cancel safe. If the future is dropped, the seed may still have been stored.
     #[doc(alias = "getCount")]
     pub fn get(&self) -> Operation<'_, VersionedCount> {
         self.value

@@ -370,7 +370,7 @@ impl Transaction {
 
     fn wait_for_decision(&self) -> BoxFuture<'_, Result<TransactionDecision, Error>> {
         Box::pin(async move {
-            let start = || self.decision.start(self.clone().watch_decision(), ());
+            let start = || self.decision.start(self.clone().watch_decision());
             self.decision.resume().unwrap_or_else(start).await
         })
     }
@@ -421,7 +421,7 @@ impl Transaction {
 
     fn wait_until_applied(&self) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
-            let start = || self.applied.start(self.clone().watch_applied(), ());
+            let start = || self.applied.start(self.clone().watch_applied());
             self.applied.resume().unwrap_or_else(start).await
         })
     }
@@ -468,5 +468,6 @@ impl Transaction {
             flag.set();
             self.store.delete_record(&self.key).await
         })
+        .idempotent()
     }
 }

@@ -252,6 +252,7 @@ impl VoteRequest {
             };
             store.apply_event(key, vote).await.map(drop)
         })
+        .idempotent()
     }
 }
 
@@ -290,6 +291,7 @@ impl DecidedTransaction {
         Operation::write(&store.user_client, path.clone(), async move {
             store.delete(&path).await
         })
+        .idempotent()
     }
 }
 

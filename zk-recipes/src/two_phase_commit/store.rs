@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use uuid::Uuid;
+use zk_client::__private::ErrorExt as _;
 use zk_client::{Client, CreateMode, Error as ClientError, Outcome};
 use zk_proto::{ZPath, ZPathBuf};
 
@@ -207,7 +208,7 @@ impl TransactionStore {
             lost.record(&error);
             let is_missing = error.is_no_node();
             let is_stale_term = error.is_bad_version();
-            if !is_missing && !is_stale_term && !error.is_node_exists() && !error.is_transient() {
+            if !is_missing && !is_stale_term && !error.is_node_exists() && !error.is_temporary() {
                 return Err(Error::from_client(record_path, error));
             }
             match self.read(id).await? {
@@ -328,7 +329,7 @@ impl TransactionStore {
                 // Another client wrote first.
                 Err(error) if error.is_bad_version() => backoff.wait().await,
                 // A node was deleted or the reply was lost. Reread the record to find out which.
-                Err(error) if error.is_no_node() || error.is_transient() => {}
+                Err(error) if error.is_no_node() || error.is_temporary() => {}
                 Err(error) => return Err(Error::from_client(self.record_path(&key.id), error)),
             }
         }
@@ -398,7 +399,7 @@ impl TransactionStore {
             match deleted.inspect_err(|error| lost.record(error)) {
                 Ok(_) => return Ok(()),
                 Err(error) if error.is_no_node() => return Ok(()),
-                Err(error) if error.is_transient() => {}
+                Err(error) if error.is_temporary() => {}
                 Err(error) => return Err(lost.annotate(Error::from_client(path, error))),
             }
         }

@@ -3,6 +3,7 @@
 //! Some transactions write or delete a node that no other client modifies. After a lost reply,
 //! [`commit`] reads that node to find out whether the transaction committed.
 
+use zk_client::__private::ErrorExt as _;
 use zk_client::{Client, Error, ErrorCode, Multi, MultiError, Outcome};
 use zk_proto::{ZPathBuf, Zxid};
 
@@ -143,7 +144,7 @@ pub(crate) async fn commit_unmarked(
         let Err(error) = multi.commit().await.map_err(Error::from) else {
             return Ok(());
         };
-        let is_transient = error.is_transient() || error.code() == Some(ErrorCode::NOT_READ_ONLY);
+        let is_transient = error.is_temporary() || error.code() == Some(ErrorCode::NOT_READ_ONLY);
         if is_closed || !is_transient || error.outcome() != Outcome::NotDone {
             return Err(error);
         }

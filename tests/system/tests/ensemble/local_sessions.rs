@@ -2,8 +2,10 @@
 
 use testkit::http::exchange;
 use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
+use tests::recipe_support::{child_names, ok};
 use zk_client::{CreateMode, ErrorCode};
-use zk_recipes::InterProcessMutex;
+use zk_recipes::queues::SimpleDistributedQueue;
+use zk_recipes::{DistributedBarrier, InterProcessMutex};
 use zk_server_lite::state::tree::acl::digest_identity;
 use zk_server_lite::{Whitelist, ZkEnsemble};
 
@@ -101,4 +103,18 @@ async fn restore_is_refused_while_a_follower_has_a_local_session() {
     let restore = move || exchange(admin, "POST /commands/restore", superuser, &backup).unwrap();
     let expected = format!("server {} has local sessions", follower + 1);
     assert!(blocking(restore).await.text().contains(&expected));
+}
+
+#[tokio::test(start_paused = true)]
+async fn barrier_and_queue_go_without_markers_without_upgrading() {
+    let ensemble = start(false).await;
+    let client = connect_to(&ensemble, 0).await;
+    let barrier = DistributedBarrier::new(&client, "/app/gate").unwrap();
+    ok(barrier.set()).await;
+    assert_eq!(child_names(&client, "/app").await, ["gate"]);
+    ok(barrier.remove()).await;
+    let queue = SimpleDistributedQueue::new(&client, "/app/hints").unwrap();
+    ok(queue.put("hint")).await;
+    assert_eq!(ok(queue.take()).await, "hint");
+    assert_eq!(child_names(&client, "/app").await, ["hints"]);
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use testkit::proxy::{DUPLEX_BYTES, Direction, HEARTBEAT, Proxy};
 use tests::recipe_fixture::LONG_SESSION;
-use tests::recipe_support::{create, ok};
+use tests::recipe_support::{assert_times_out, create, ok};
 use tests::server::Connect as _;
 use tokio::time::{sleep, timeout};
 use zk_client::{Client, CreateMode, ErrorCode, OpCode, ZPath};
@@ -187,26 +187,16 @@ async fn wait_blocks_if_member_is_partitioned() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn briefly_polled_wait_blocks_if_member_lags() {
-    const POLL_INTERVAL: Duration = Duration::from_millis(1);
-    const POLLS: usize = 200;
+async fn wait_after_a_canceled_one_blocks_if_member_lags() {
     let lagging = Lagging::start().await;
     let [owner, waiter] = lagging.barriers();
-    let passes = async || {
-        for _ in 0..POLLS {
-            if let Some(result) = waiter.wait().now_or_never() {
-                result.unwrap();
-                return true;
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-        false
-    };
+    // Neither call may leave anything behind that lets a later one pass.
+    for _ in 0..2 {
+        assert!(waiter.wait().now_or_never().is_none());
+        sleep(SETTLE).await;
+    }
     ok(owner.set()).await;
-    assert!(!passes().await);
-    ok(owner.remove()).await;
-    sleep(SETTLE).await;
-    assert!(passes().await);
+    assert_times_out(waiter.wait_timeout(SETTLE)).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -34,6 +34,7 @@ mod simulated_polling;
 mod simulated_refusals;
 mod simulated_request_counts;
 mod simulated_stale_sync;
+mod simulated_transient;
 mod simulated_transitions;
 mod simulated_update_costs;
 mod simulated_wakeups;

@@ -44,16 +44,17 @@ async fn race<T, U>(
     with_timeout(async { tokio::join!(biased; call, interference) }).await
 }
 
-/// Runs `call` and drops the connection before the reply to its delete request arrives. Recreates
-/// `path` before the client can reconnect.
+/// Runs `call` and drops the connection before the reply to its delete, a request with `op`,
+/// arrives. Recreates `path` before the client can reconnect.
 async fn recreate_after_delete<T>(
     proxy: &Proxy,
+    op: OpCode,
     other: &Client,
     path: &str,
     call: impl Future<Output = T>,
 ) -> T {
     proxy.refuse(true);
-    proxy.disconnect_at_request(OpCode::DELETE, 1, RequestFate::Delivered);
+    proxy.disconnect_at_request(op, 1, RequestFate::Delivered);
     let recreate = async {
         wait_deleted(other, path).await;
         other.create(path, "new").await.unwrap();
@@ -267,7 +268,7 @@ async fn retried_delete_does_not_remove_recreated_node() {
                 _ => client.delete_in_background(ZPath::new(&path).unwrap()),
             }
         };
-        recreate_after_delete(&proxy, &other, &path, call).await;
+        recreate_after_delete(&proxy, OpCode::DELETE, &other, &path, call).await;
         wait_idle(&client, &proxy).await;
         deleted.extend(synced_stat(&other, &path).await.is_none().then_some(how));
     }
@@ -291,7 +292,11 @@ async fn retried_removal_does_not_delete_recreated_barrier() {
     let (fixture, client, proxy, other) = setup_proxied_pair("reuse-barrier").await;
     let barrier = DistributedBarrier::new(&client, &fixture.path).unwrap();
     client.create(&fixture.path, "").await.unwrap();
-    let removed = recreate_after_delete(&proxy, &other, &fixture.path, barrier.remove());
+    // With the markers' parent in place, the first transaction is the delete.
+    let markers = format!("{}-commits", fixture.path);
+    client.create(&markers, "").await.unwrap();
+    let remove = barrier.remove();
+    let removed = recreate_after_delete(&proxy, OpCode::MULTI, &other, &fixture.path, remove);
     removed.await.unwrap();
     assert!(synced_stat(&other, &fixture.path).await.is_some());
 }

@@ -213,7 +213,10 @@ impl Observation {
                         Expect::Detached | Expect::Shutdown | Expect::TimedWrite
                     ),
                 };
-                error.is_unreachable() && error.is_transient() && is_outcome_expected
+                let may_apply_twice = error.outcome() != Outcome::NotDone
+                    && matches!(expect, Expect::Write | Expect::TimedWrite);
+                let is_retry_expected = error.is_transient() || may_apply_twice;
+                error.is_unreachable() && is_retry_expected && is_outcome_expected
             }
         };
         is_expected && self.elapsed <= limit + SECOND / 2

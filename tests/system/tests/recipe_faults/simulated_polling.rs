@@ -196,8 +196,6 @@ fn table() -> Vec<(&'static str, Row)> {
             tokio::spawn(async move { sleep(SECOND).await; filled_simple(&c).await });
         } (r.take()) => Ok(data) if data == "0",
 
-        "barrier": { doomed_node(c).await; let r = DistributedBarrier::new(c, PATH)?; } (r.wait()) => Ok(()),
-        "timed barrier": { let r = DistributedBarrier::new(c, PATH)?; } (r.wait_timeout(SECOND)) => Ok(()),
         "decision": { let r = transaction(c).await?; } (r.decision()) => Ok(it) if !it.is_committed(),
         "wait_applied": { let r = transaction(c).await?; } (r.wait_applied()) => Ok(()),
         "participant": { transaction(c).await?; let mut r = TransactionParticipant::start(c, PATH, "stock")?; }
@@ -248,6 +246,7 @@ fn table() -> Vec<(&'static str, Row)> {
         "acquire": { let m = InterProcessMutex::new(c, PATH)?; let mut r = pin!(m.acquire()); } (&mut r) => Ok(_),
         "leases": { let s = InterProcessSemaphoreV2::new(c, PATH, 2)?; let mut r = pin!(s.acquire_many(2)); } (&mut r) => Ok(_),
         "selector run": { let s = LeaderSelector::new(c, PATH)?; let mut r = pin!(s.run(async |_| Ok::<_, Error>(()))); } (&mut r) => Ok(_),
+        "barrier": { doomed_node(c).await; let b = DistributedBarrier::new(c, PATH)?; let mut r = pin!(b.wait()); } (&mut r) => Ok(()),
         "double barrier": { let b = DistributedDoubleBarrier::new(c, PATH, 1)?; let mut r = pin!(async { b.enter().await?.leave().await }); }
             (&mut r) => Ok(()),
         "operation": { let q = queue_at(c, PATH); let mut r = pin!(q.put("x")); } (&mut r) => Ok(()),

@@ -293,26 +293,6 @@ async fn fetch_latest_fails_as_soon_as_client_closes_during_outage() {
     assert_kind!(fetched.unwrap(), Closed);
 }
 
-#[tokio::test(start_paused = true)]
-async fn barrier_wait_in_select_loop_does_not_commit_in_each_iteration() {
-    const ITERATIONS: usize = 100;
-    const ITERATION_TIME: Duration = Duration::from_millis(10);
-    for latency in [Duration::ZERO, 2 * ITERATION_TIME] {
-        let (client, proxy) = start().await;
-        let barrier = DistributedBarrier::new(&client, PATH).unwrap();
-        ok(barrier.set()).await;
-        proxy.latency(latency);
-        let poll = async {
-            for _ in 0..ITERATIONS {
-                assert!(timeout(ITERATION_TIME, barrier.wait()).await.is_err());
-            }
-        };
-        // The first call commits, and so does the first one that resumes it.
-        assert_eq!(count_commits(&proxy, poll).await, 2);
-        assert_times_out(barrier.wait_timeout(Duration::ZERO)).await;
-    }
-}
-
 /// The no-op brings the server up to date, but the cache gets no event for an unreadable key.
 #[tokio::test(start_paused = true)]
 async fn configuration_update_that_writes_nothing_still_checks_keys() {

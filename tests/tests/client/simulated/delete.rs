@@ -46,7 +46,11 @@ async fn guaranteed_recursive_delete_survives_connection_loss() {
     lose_requests(&proxy, OpCode::MULTI, 1);
     let mut errors = client.background_errors();
     let delete = view.delete("/t").version(7).with_children();
-    assert!(delete.guaranteed().await.unwrap_err().is_transient());
+    let error = delete.guaranteed().await.unwrap_err();
+    assert!(
+        matches!(error.kind(), zk_client::ErrorKind::ConnectionLost),
+        "{error}"
+    );
     let message = with_timeout(errors.next()).await.unwrap().to_string();
     assert!(message.contains("version"), "{message}");
     assert_eq!(children(&server, "/app").await, ["t"]);

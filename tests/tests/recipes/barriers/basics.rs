@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
 use testkit::cancel::{drop_at, drop_points};
 use testkit::proxy::Direction;
 use tests::recipe_fixture::{RecipeFixture, wait_state};
@@ -39,18 +38,9 @@ async fn wait_fails_while_chroot_is_missing() {
     let client = client.with_namespace("/namespace").unwrap();
     let barrier = DistributedBarrier::new(&client, "/gate").unwrap();
     let assert_fails = async || {
-        let resumed = async {
-            loop {
-                if let Some(result) = barrier.wait().now_or_never() {
-                    return result;
-                }
-                tokio::task::yield_now().await;
-            }
-        };
         for error in [
             fails(barrier.wait()).await,
             fails(barrier.wait_timeout(Duration::ZERO)).await,
-            fails(resumed).await,
         ] {
             assert_message(&error, &format!("chroot {} does not exist", fixture.path));
         }

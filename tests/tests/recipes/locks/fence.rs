@@ -71,6 +71,19 @@ async fn finished_claim_fences_its_multi() {
 }
 
 #[tokio::test]
+async fn deleted_item_fences_the_multi_of_its_claim() {
+    let (fixture, client) = setup("fence-item").await;
+    let queue: DistributedQueue = DistributedQueue::new(&client, &fixture.path).unwrap();
+    ok(queue.put("item")).await;
+    let mut consumer = queue.consume();
+    let delivery = with_timeout(consumer.next()).await.unwrap().unwrap();
+    ok(client.delete(format!("{}/{}", fixture.path, delivery.node()))).await;
+    let claim = delivery.watcher().unwrap();
+    let rejected = claim.fenced_multi().commit().await.unwrap_err();
+    assert!(rejected.is_fenced(), "{rejected}");
+}
+
+#[tokio::test]
 async fn multi_with_writes_warns_if_it_is_never_committed() {
     let (fixture, client) = setup("fence-uncommitted").await;
     let mutex = InterProcessMutex::new(&client, &fixture.path).unwrap();

@@ -618,3 +618,19 @@ async fn stream_ends_and_claims_are_released_when_client_is_closed() {
     drop(queue);
     wait_remaining(&fixture, &other, 0).await;
 }
+
+#[tokio::test]
+async fn recipe_below_a_queue_is_not_an_item() {
+    let (fixture, client) = setup("work-nested").await;
+    let queue = queue_at(&client, &fixture.path);
+    let nested = queue_at(&client, &format!("{}/urgent", fixture.path));
+    ok(nested.put("job")).await;
+    assert_eq!(ok(queue.len()).await, 0);
+    assert!(ok(queue.is_empty()).await);
+
+    // A handle of the wrong kind must not report that the queue has been drained.
+    let by_priority = DistributedPriorityQueue::new(&client, &fixture.path).unwrap();
+    ok(by_priority.put("job", 1)).await;
+    assert_eq!(ok(queue.len()).await, 1);
+    assert!(!ok(queue.is_empty()).await);
+}

@@ -7,7 +7,7 @@ use testkit::wait::with_timeout;
 use tests::recipe_fixture::LONG_SESSION;
 use tests::recipe_support::queues::{assert_unconfirmed, next_delivery, queue_at};
 use tests::recipe_support::{
-    anyone, child_names, create, fails, ok, setup_pair, setup_proxied_pair, wait_request,
+    anyone, child_names, create, fails, ok, setup, setup_pair, setup_proxied_pair, wait_request,
 };
 use tests::server::TestServer;
 use zk_client::{OpCode, Outcome, Perms};
@@ -43,6 +43,51 @@ async fn close_reports_only_the_buffered_puts_that_the_server_refuses() {
     assert_unconfirmed(&fails(client.close()).await, 2);
     assert_unconfirmed(&fails(client.close()).await, 2);
     assert_eq!(child_names(&observer, &allowed_path).await.len(), 1);
+}
+
+#[tokio::test]
+async fn close_reports_earlier_failures_unless_a_flush_has() {
+    let (fixture, admin) = setup("close-earlier").await;
+    create(&admin, &fixture.path, "").await;
+    ok(admin.set_acl(&fixture.path, [anyone(Perms::READ)])).await;
+    for is_flushed in [false, true] {
+        let client = fixture.client().await;
+        let mut errors = client.background_errors();
+        let queue = queue_at(&client, &fixture.path);
+        ok(queue.put_all(["1", "2", "3"]).buffered()).await;
+        with_timeout(errors.next()).await.unwrap();
+        if is_flushed {
+            assert!(fails(queue.clone().flush()).await.is_no_auth());
+            ok(client.close()).await;
+        } else {
+            drop(queue);
+            assert_unconfirmed(&fails(client.close()).await, 3);
+        }
+    }
+}
+
+#[tokio::test]
+async fn close_reports_a_failed_move_of_a_removed_item_unless_its_caller_has_the_error() {
+    let (fixture, admin) = setup("close-failed-move").await;
+    let dead_letters = format!("{}-dead-letters", fixture.path);
+    create(&admin, &dead_letters, "").await;
+    ok(admin.set_acl(&dead_letters, [anyone(Perms::READ)])).await;
+    for is_awaited in [false, true] {
+        let client = fixture.client().await;
+        let mut errors = client.background_errors();
+        let queue = queue_at(&client, &fixture.path);
+        ok(queue.put("precious")).await;
+        let mut consumer = queue.consume_at_most_once();
+        let moved = next_delivery(&mut consumer).await.dead_letter();
+        if is_awaited {
+            assert!(fails(moved).await.is_no_auth());
+            ok(client.close()).await;
+        } else {
+            drop(moved);
+            with_timeout(errors.next()).await.unwrap();
+            assert_unconfirmed(&fails(client.close()).await, 1);
+        }
+    }
 }
 
 #[tokio::test]

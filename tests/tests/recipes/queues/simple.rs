@@ -32,7 +32,7 @@ async fn items_are_taken_in_fifo_order() {
     client.create(&stray, "").await.unwrap();
     assert_eq!(queue.peek().await.unwrap().unwrap().data, "a");
     assert_eq!(queue.peek_many(1).await.unwrap()[0].data, "a");
-    assert_eq!(queue.len().await.unwrap(), 4);
+    assert_eq!(queue.len().await.unwrap(), 3);
     for expected in ["a", "b", "c"] {
         assert_eq!(ok(queue.take()).await, expected);
     }

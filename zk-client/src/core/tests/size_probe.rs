@@ -42,7 +42,7 @@ fn read_all<'p>(
             match script.result(caller) {
                 None => pending.push((path, caller)),
                 Some(Ok(_)) => {}
-                Some(Err(error)) if error.is_transient() => pending.push(submit(script, path)),
+                Some(Err(error)) if error.is_temporary() => pending.push(submit(script, path)),
                 Some(Err(error)) => {
                     assert!(matches!(
                         error.kind(),

@@ -46,8 +46,8 @@ enum CountAction {
 impl Count {
     pub(crate) async fn run(self, session: &Session, output: &mut Output) -> Result<(), Failure> {
         let (client, path) = (session.client()?, &self.path);
-        // `get` and `watch` must not create the node.
-        let exists = client.exists(path).await?.is_some();
+        // `get` and `watch` must not store the seed.
+        let stat = client.exists(path).await?;
         let count = SharedCount::new(client, path, 0)?;
         let mut print = |number: i32| {
             output.print(&view::Number {
@@ -57,7 +57,11 @@ impl Count {
         };
         match self.action {
             CountAction::Set { number } => count.set(number).await?,
-            _ if !exists => return Err(Failure::no_node(path)),
+            _ if stat.is_none() => return Err(Failure::no_node(path)),
+            _ if stat.is_some_and(|stat| stat.data_length == 0) => {
+                let message = "the node is empty, so it has no count; use `set` to store one";
+                return Err(Failure::new(format!("{path}: {message}")));
+            }
             CountAction::Get => print(count.get().await?.value)?,
             CountAction::Watch => {
                 let mut changes = count.changes();

@@ -98,18 +98,22 @@ impl DistributedDoubleBarrier {
                 return Err(error);
             }
         };
-        let is_admitted = in_session
-            .wait_admitted(&node, ready, &connection, deadline)
-            .await?;
-        if !is_admitted {
-            *may_be_counted = false;
-            return Ok(None);
-        }
-        Ok(Some(DoubleBarrierGuard {
+        // If the call is canceled just after the round has opened, this may be its last member.
+        let mut guard = DoubleBarrierGuard {
             barrier: self.clone(),
             node,
             connection,
-        }))
+            needs_cleanup: true,
+        };
+        let is_admitted = in_session
+            .wait_admitted(&guard.node, ready, &guard.connection, deadline)
+            .await?;
+        if !is_admitted {
+            *may_be_counted = false;
+            guard.needs_cleanup = false;
+            return Ok(None);
+        }
+        Ok(Some(guard))
     }
 
     /// Watches `ready`, and returns a handle that is pinned to the session of that watch.

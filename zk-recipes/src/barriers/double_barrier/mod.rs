@@ -74,9 +74,9 @@ const READY_NODE: &str = "ready";
 /// path stay in step only until one of them gets an error or cancels a call.
 ///
 /// The last member to [`leave`](DoubleBarrierGuard::leave) deletes the persistent node
-/// `<path>/ready`. If that member crashes, times out or is dropped instead, the node remains, as it
-/// does in Curator. The next member to arrive detects that the node is stale and deletes it instead
-/// of entering.
+/// `<path>/ready`. One that times out or is dropped does so in the background. If it crashes or its
+/// client is closed first, the node remains, as it does in Curator. The next member to arrive
+/// detects that the node is stale and deletes it instead of entering.
 ///
 /// As long as rounds are opened by clients that use this crate, a slow member cannot delete the
 /// `ready` node of a later round. To guarantee this, the member that opens a round increments the
@@ -136,7 +136,7 @@ impl DistributedDoubleBarrier {
     ///
     /// Cancel safe.
     pub fn participants(&self) -> Operation<'_, Vec<Participant>> {
-        Operation::read(&self.user_client, self.path.as_str(), async {
+        Operation::query(&self.user_client, self.path.as_str(), async {
             let participants = self.read_participants().await;
             participants.map_err(|error| Error::from_client(self.path(), error))
         })
@@ -294,6 +294,8 @@ pub struct DoubleBarrierGuard {
     barrier: DistributedDoubleBarrier,
     node: OwnedNode,
     connection: ConnectionMonitor,
+    /// Whether this member may be the last of a round, and has not seen to the deletion of `ready`.
+    needs_cleanup: bool,
 }
 
 impl DoubleBarrierGuard {
@@ -314,7 +316,7 @@ impl DoubleBarrierGuard {
     ///
     /// Cancel safe. If the future is dropped, this member still leaves in the background, but the
     /// other members may not have left yet.
-    pub async fn leave(self) -> Result<(), Error> {
+    pub async fn leave(mut self) -> Result<(), Error> {
         self.leave_with(&WaitTimeout::default()).await
     }
 
@@ -331,7 +333,7 @@ impl DoubleBarrierGuard {
     /// # Cancellation
     ///
     /// Cancel safe, like [`leave`](Self::leave).
-    pub async fn leave_timeout(self, timeout: Duration) -> Result<(), Error> {
+    pub async fn leave_timeout(mut self, timeout: Duration) -> Result<(), Error> {
         self.leave_with(&WaitTimeout::new(timeout)).await
     }
 }

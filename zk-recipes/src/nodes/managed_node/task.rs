@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::future::OptionFuture;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
-use zk_client::__private::ClientExt as _;
+use zk_client::__private::{ClientExt as _, ErrorExt as _};
 use zk_client::{
     Client, CreateMode, ErrorCode, OneshotWatch, Outcome, SessionId, Stat, ZPathBuf, Zxid,
 };
@@ -648,7 +648,7 @@ fn is_retryable(error: &zk_client::Error) -> bool {
         ErrorCode::BAD_VERSION,
         ErrorCode::NOT_READ_ONLY,
     ];
-    error.is_transient() || code.is_some_and(|code| race_codes.contains(&code))
+    error.is_temporary() || code.is_some_and(|code| race_codes.contains(&code))
 }
 
 /// Removes the calls that timed out or were dropped, except for the oldest one.

@@ -17,10 +17,11 @@ use crate::operation::WriteFlag;
 use crate::queues::backlog::herd_pause;
 use crate::queues::names::Kind;
 use crate::queues::store::{ItemStore, NewItem};
-use crate::queues::take::{TakeResult, in_doubt_error, take_item};
+use crate::queues::take::{in_doubt_error, take_item};
 use crate::session::{ConnectionMonitor, WaitTimeout};
 use crate::sync::Mutex;
 use crate::telemetry;
+use crate::znode::commit_marker::Deleted;
 use crate::znode::is_unreadable;
 
 /// How many cached keys to check in one request after another client has taken the first.
@@ -116,11 +117,10 @@ impl Removal {
         }];
         let written = WriteFlag::default();
         let put = self.store.put_ignoring_capacity(&items, &written).await;
+        // Either no handle is left that could receive the item, or the client is closing.
+        pending.settle(&put);
         match &put {
-            Ok(()) => {
-                pending.confirm();
-                self.publish(Ok(None));
-            }
+            Ok(()) => self.publish(Ok(None)),
             Err(error) if error.outcome() == Outcome::NotDone => self.publish(Ok(Some(data))),
             Err(_) => self.publish(Err(in_doubt_error(&path, data))),
         }
@@ -136,19 +136,19 @@ impl Removal {
         // Copy the data so that it does not keep the receive buffer alive.
         let data = Bytes::copy_from_slice(&node.data);
         match take_item(store, &path, &node.stat).await {
-            Ok(TakeResult::Taken) => Ok(Some(RemovedItem {
+            Ok(Deleted::Now) => Ok(Some(RemovedItem {
                 path,
                 data,
                 pending,
             })),
-            Ok(TakeResult::InDoubt) => Err(in_doubt_error(&path, data)),
-            Ok(TakeResult::Gone) => {
+            Ok(Deleted::InDoubt) => Err(in_doubt_error(&path, data)),
+            Ok(Deleted::Gone) => {
                 pending.confirm();
                 Ok(None)
             }
             Err(error) => {
                 pending.confirm();
-                Err(store.with_quota_hint(Error::from_attempt(&store.client, store.path(), error)))
+                Err(Error::from_attempt(&store.client, store.path(), error))
             }
         }
     }

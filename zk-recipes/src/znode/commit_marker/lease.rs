@@ -1,14 +1,15 @@
 //! The requests of a call that has a marker to itself.
 
 use bytes::Bytes;
-use zk_client::__private::with_outcome;
+use zk_client::__private::ErrorExt as _;
 use zk_client::{Client, CreateMode, Error, ErrorCode, ErrorKind, Multi, Outcome};
 use zk_proto::{ZPathBuf, Zxid};
 
-use super::CommitMarkers;
 use super::marker::Marker;
-use super::rules::{Event, Parent, Step};
+use super::rules::{Event, Step};
+use super::{CommitMarkers, Parent};
 use crate::session::ConnectionMonitor;
+use crate::znode::create_parents;
 
 /// Adds a caller's operations to a transaction.
 pub(super) type Build<'b> = &'b (dyn Fn(&mut Multi<'_>) + Sync);
@@ -17,7 +18,7 @@ pub(super) type Build<'b> = &'b (dyn Fn(&mut Multi<'_>) + Sync);
 pub(super) enum Failure {
     /// Nothing was committed, and another marker may do.
     Retry,
-    /// Nothing was committed, because a new marker was refused.
+    /// Nothing was committed, because a new marker was refused for a lasting reason.
     NoMarker(Error),
     Other(Error),
 }
@@ -32,6 +33,8 @@ pub(super) struct Lease<'m> {
     marker: Marker,
     /// Whether this call has to create the marker.
     is_new: bool,
+    /// Whether an attempt of the transaction has got no reply.
+    pub(super) has_lost_attempt: bool,
 }
 
 impl<'m> Lease<'m> {
@@ -42,6 +45,7 @@ impl<'m> Lease<'m> {
             connection: ConnectionMonitor::new(&markers.client.with_session(marker.session)),
             path: path.expect("the name comes from a valid path"),
             is_new: marker.state.version().is_none(),
+            has_lost_attempt: false,
             marker,
         }
     }
@@ -67,7 +71,7 @@ impl<'m> Lease<'m> {
                         Step::Send => self.write(build, &token).await,
                         _ => self.write(&|_| {}, &Bytes::new()).await,
                     };
-                    let event = self.event_for(&written);
+                    let event = event_for(&written);
                     match written {
                         Err(error) if event == Event::Lost => lost = Some(error),
                         Err(error) if step == Step::Send => refusal = Some(self.classify(error)),
@@ -76,27 +80,21 @@ impl<'m> Lease<'m> {
                     }
                     event
                 }
-                Step::CreateParent => match self.markers.create_container(self.client()).await {
-                    Ok(()) => Event::ParentCreated,
-                    Err(error) => {
-                        refusal = Some(no_marker(error));
-                        Event::Refused
-                    }
-                },
                 Step::Check => self.check(&token).await.unwrap_or_else(|error| {
                     tracing::debug!(%error, "failed to read a commit marker after a lost reply");
                     Event::Unreadable
                 }),
                 Step::Finish(outcome) => break outcome,
             };
-            step = self.marker.state.next(event, self.markers.parent_kind);
+            step = self.marker.state.next(event);
         };
+        self.has_lost_attempt = lost.is_some();
         match outcome {
             Outcome::Done => Ok(()),
             Outcome::NotDone => Err(refusal.expect("only a refusal leads to this outcome")),
             Outcome::Unknown => {
                 let lost = lost.expect("only a lost reply leads to this outcome");
-                Err(Failure::Other(with_outcome(lost, Outcome::Unknown)))
+                Err(Failure::Other(lost.with_outcome(Outcome::Unknown)))
             }
         }
     }
@@ -137,27 +135,11 @@ impl<'m> Lease<'m> {
         })
     }
 
-    fn event_for<T>(&self, written: &Result<T, Error>) -> Event {
-        let is_create = self.marker.state.version().is_none();
-        match written {
-            Ok(_) => Event::Committed,
-            Err(error) if error.outcome() != Outcome::NotDone => Event::Lost,
-            Err(error) if is_create && error.is_no_node() && self.is_about_marker(error) => {
-                Event::ParentMissing
-            }
-            Err(_) => Event::Refused,
-        }
-    }
-
-    fn is_about_marker(&self, error: &Error) -> bool {
-        error.path() == Some(self.path.as_str())
-    }
-
     /// Returns what the refusal of a write means to the call.
     fn classify(&self, error: Error) -> Failure {
         let exists = self.marker.state.version().is_some();
         let is_full = !exists && matches!(error.kind(), ErrorKind::TooManyEphemerals { .. });
-        if !self.is_about_marker(&error) && !is_full {
+        if error.path() != Some(self.path.as_str()) && !is_full {
             return error.into();
         }
         let was_changed = exists && (error.is_no_node() || error.is_bad_version());
@@ -199,19 +181,34 @@ impl<'m> Lease<'m> {
         Ok(self.marker.parent_czxid)
     }
 
+    /// Creates the marker, and its container if that is missing. Returns the marker's czxid.
     async fn create(&self) -> Result<Zxid, Error> {
-        let create = self.client().create(&self.path, "");
-        let create = match self.markers.parent_kind {
-            Parent::Container => create.with_container_parents(),
-            Parent::Recipe => create,
-        };
-        let created = create.mode(CreateMode::Ephemeral).send().await?;
-        Ok(created.stat.czxid)
+        let client = self.client();
+        let container = self.markers.parent.as_path();
+        let parent_kind = self.markers.parent_kind;
+        loop {
+            let create = client.create(&self.path, "").mode(CreateMode::Ephemeral);
+            match create.send().await {
+                Err(error) if error.is_no_node() && parent_kind != Parent::Recipe => {}
+                created => return Ok(created?.stat.czxid),
+            }
+            // One transaction, because the server keeps a container that has never had a child.
+            let mut multi = client.multi();
+            multi.create(container, "").mode(CreateMode::Container);
+            multi.create(&self.path, "").mode(CreateMode::Ephemeral);
+            match multi.commit().await.map_err(Error::from) {
+                Err(error) if error.is_node_exists() => {}
+                Err(error) if error.is_no_node() && parent_kind == Parent::Container => {
+                    create_parents(client, container).await?;
+                }
+                created => return Ok(created?.zxid()),
+            }
+        }
     }
 
     fn on_created(&mut self, created: Result<Zxid, Error>) -> Result<Zxid, Failure> {
-        let event = self.event_for(&created);
-        self.marker.state.next(event, self.markers.parent_kind);
+        let event = event_for(&created);
+        self.marker.state.next(event);
         created.map_err(|error| match event {
             // This create is no part of the transaction, so another marker is as good.
             Event::Lost => Failure::Retry,
@@ -220,8 +217,16 @@ impl<'m> Lease<'m> {
     }
 }
 
+fn event_for<T>(written: &Result<T, Error>) -> Event {
+    match written {
+        Ok(_) => Event::Committed,
+        Err(error) if error.outcome() == Outcome::NotDone => Event::Refused,
+        Err(_) => Event::Lost,
+    }
+}
+
 fn no_marker(error: Error) -> Failure {
-    match with_outcome(error, Outcome::NotDone).into() {
+    match error.with_outcome(Outcome::NotDone).into() {
         Failure::Other(error) => Failure::NoMarker(error),
         failure => failure,
     }
@@ -233,7 +238,7 @@ impl From<Error> for Failure {
         // An expiry is permanent for the pinned request, but the next session has new markers.
         let is_expired = matches!(error.kind(), ErrorKind::SessionExpired);
         let is_read_only = error.code() == Some(ErrorCode::NOT_READ_ONLY);
-        if error.is_transient() || is_expired || is_read_only {
+        if error.is_temporary() || is_expired || is_read_only {
             Self::Retry
         } else {
             Self::Other(error)

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
-use zk_client::__private::ClientExt as _;
 use zk_client::__private::protected::random_id;
+use zk_client::__private::{ClientExt as _, ErrorExt as _};
 use zk_client::Client;
 use zk_proto::{SessionId, ZPath, ZPathBuf, Zxid};
 
@@ -66,12 +66,6 @@ impl Drop for Marker {
                     Box::pin(delete_twice(client, entry.path().clone(), loss_count))
                 });
             }
-            Cleanup::DeleteAfterLateWrites => {
-                let entry = BacklogEntry::new(client, self.server_path.clone());
-                client.clean_up_after_late_writes(move |client| {
-                    delete_if_exists(client, entry.path().clone())
-                });
-            }
         }
     }
 }
@@ -97,7 +91,7 @@ fn delete_if_exists(
     Box::pin(async move {
         match client.exists(&path).send().await {
             Ok(None) => {}
-            Err(error) if error.is_transient() => return Err(error),
+            Err(error) if error.is_temporary() => return Err(error),
             // After any other error, the delete reports its own.
             _ => client.delete_unique_in_background(path.as_path()),
         }

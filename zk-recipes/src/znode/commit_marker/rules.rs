@@ -7,6 +7,9 @@
 //! A lost attempt can commit at any time until the marker changes. So the call stays on its marker
 //! until it knows the outcome. Before it reports a refusal, it *aborts* its lost attempts by
 //! writing the marker without the token.
+//!
+//! A marker is used only after its create was answered, so a lost attempt can never bring it back.
+//! The exception is a transaction that creates the marker's parent, which is never sent again.
 
 #[cfg(test)]
 mod model;
@@ -16,16 +19,6 @@ use zk_client::Outcome;
 /// The version at which a marker is replaced, long before it could overflow.
 const MAX_VERSION: i32 = 1 << 30;
 
-/// The kind of node that holds the markers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Parent {
-    /// A container that is created on demand. If a transaction is to create its marker there, a
-    /// missing marker means that it has not committed.
-    Container,
-    /// A recipe's own node, which any client may delete together with its markers.
-    Recipe,
-}
-
 /// What the call must do next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Step {
@@ -33,8 +26,6 @@ pub(super) enum Step {
     Send,
     /// Write the marker alone, without the token.
     Abort,
-    /// Create the container.
-    CreateParent,
     /// Commit a no-op, and then read the marker.
     Check,
     /// Return. With [`Outcome::NotDone`], no attempt can commit any more.
@@ -45,11 +36,8 @@ pub(super) enum Step {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Event {
     Committed,
-    /// The write was not applied, or the container could not be created.
+    /// The write was not applied.
     Refused,
-    /// The write was not applied, because the marker's parent is missing.
-    ParentMissing,
-    ParentCreated,
     /// The write got no reply.
     Lost,
     /// The marker was read. Its version is `None` if it does not exist.
@@ -81,19 +69,8 @@ enum Phase {
 pub(super) enum Cleanup {
     Nothing,
     Delete,
-    /// Its only create got no reply. If that was lost, delete the marker again after late writes.
+    /// Its create got no reply. If that was lost, delete the marker again after late writes.
     DeleteTwice,
-    /// A lost create was sent again, so the marker keeps the other attempt from committing.
-    DeleteAfterLateWrites,
-}
-
-/// Which creates of a marker may still commit.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-enum Creates {
-    #[default]
-    None,
-    First,
-    Several,
 }
 
 /// What the client knows about one marker. It holds whenever the call is canceled.
@@ -101,7 +78,7 @@ enum Creates {
 pub(super) struct MarkerState {
     version: Option<i32>,
     phase: Phase,
-    unanswered: Creates,
+    is_create_unanswered: bool,
 }
 
 impl MarkerState {
@@ -117,25 +94,22 @@ impl MarkerState {
     }
 
     pub(super) fn cleanup(&self) -> Cleanup {
-        match (self.unanswered, self.version) {
-            (Creates::Several, _) => Cleanup::DeleteAfterLateWrites,
-            (Creates::First, _) => Cleanup::DeleteTwice,
-            (Creates::None, Some(_)) => Cleanup::Delete,
-            (Creates::None, None) => Cleanup::Nothing,
+        match self.version {
+            _ if self.is_create_unanswered => Cleanup::DeleteTwice,
+            Some(_) => Cleanup::Delete,
+            None => Cleanup::Nothing,
         }
     }
 
     /// Starts a transaction, and returns its first step.
     pub(super) fn begin(&mut self) -> Step {
         self.phase = Phase::Sending;
-        if self.version.is_none() {
-            self.unanswered = Creates::First;
-        }
+        self.is_create_unanswered = self.version.is_none();
         Step::Send
     }
 
     /// Returns the step that follows `event`.
-    pub(super) fn next(&mut self, event: Event, parent: Parent) -> Step {
+    pub(super) fn next(&mut self, event: Event) -> Step {
         match event {
             Event::Committed => {
                 let outcome = match self.phase {
@@ -145,16 +119,14 @@ impl MarkerState {
                 let version = self.version.map_or(0, |version| version + 1);
                 self.finish(Some(version), outcome)
             }
-            Event::ParentMissing if parent == Parent::Container => Step::CreateParent,
-            Event::ParentCreated => self.repeat(),
-            Event::Refused | Event::ParentMissing => self.on_refused(),
+            Event::Refused => self.on_refused(),
             Event::Lost => {
                 if self.phase == Phase::Sending {
                     self.phase = Phase::Resending;
                 }
                 Step::Check
             }
-            Event::Read { version, has_token } => self.on_read(version, has_token, parent),
+            Event::Read { version, has_token } => self.on_read(version, has_token),
             Event::Unreadable => Step::Finish(Outcome::Unknown),
         }
     }
@@ -173,14 +145,12 @@ impl MarkerState {
         }
     }
 
-    fn on_read(&mut self, version: Option<i32>, has_token: bool, parent: Parent) -> Step {
+    fn on_read(&mut self, version: Option<i32>, has_token: bool) -> Step {
         let has_sent_abort = matches!(self.phase, Phase::Aborting | Phase::AbortRefused);
         match version {
             Some(_) if has_token => self.finish(version, Outcome::Done),
             // An attempt may have committed before the marker was deleted.
-            None if self.version.is_some() || parent == Parent::Recipe => {
-                Step::Finish(Outcome::Unknown)
-            }
+            None => Step::Finish(Outcome::Unknown),
             _ if version == self.version => self.repeat(),
             _ if has_sent_abort => self.finish(version, Outcome::NotDone),
             // Another client has written the marker, and may have overwritten the token.
@@ -189,24 +159,16 @@ impl MarkerState {
     }
 
     /// Returns the write to send again, if there is any use in that.
-    fn repeat(&mut self) -> Step {
+    fn repeat(&self) -> Step {
         match self.phase {
-            Phase::Idle | Phase::Sending => Step::Send,
-            Phase::Resending => {
-                if self.version.is_none() {
-                    self.unanswered = Creates::Several;
-                }
-                Step::Send
-            }
+            Phase::Idle | Phase::Sending | Phase::Resending => Step::Send,
             Phase::Aborting => Step::Abort,
             Phase::AbortRefused => Step::Finish(Outcome::Unknown),
         }
     }
 
     fn finish(&mut self, version: Option<i32>, outcome: Outcome) -> Step {
-        if self.unanswered == Creates::First {
-            self.unanswered = Creates::None;
-        }
+        self.is_create_unanswered = false;
         self.version = version;
         self.phase = Phase::Idle;
         Step::Finish(outcome)

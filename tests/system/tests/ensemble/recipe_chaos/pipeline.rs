@@ -8,7 +8,7 @@ use tests::recipe_support::child_names;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
-use zk_client::Client;
+use zk_client::{Client, Outcome};
 use zk_recipes::DistributedQueue;
 use zk_server_lite::{Network, ZkEnsemble, run_seeded};
 
@@ -173,13 +173,13 @@ impl Process {
 
 /// Fails the run unless an outage explains `error`. A missing result, for example, is a violation.
 fn tolerate_outage(checker: &Checker, process: &str, error: BoxError) {
-    let is_transient = match error.downcast_ref::<zk_recipes::Error>() {
-        Some(error) => error.is_transient(),
-        None => {
-            (error.downcast_ref::<zk_client::Error>()).is_some_and(zk_client::Error::is_transient)
-        }
+    let is_outage = match error.downcast_ref::<zk_recipes::Error>() {
+        Some(error) => error.is_transient() || error.outcome() == Outcome::Unknown,
+        None => error
+            .downcast_ref()
+            .is_some_and(zk_client::Error::is_transient),
     };
-    if is_transient {
+    if is_outage {
         checker.trace(format_args!("{process}: {error}"));
     } else {
         checker.fail(Violation::Failed(format!("{process}: {error}")));

@@ -19,12 +19,15 @@ use zk_recipes::DistributedBarrier;
 async fn fs_r3_barrier_can_be_set_and_removed_when_replies_are_lost() {
     let (fixture, client, proxy, observer) = setup_proxied_pair("gate-replies").await;
     let barrier = DistributedBarrier::new(&client, &fixture.path).unwrap();
+    // Otherwise the first multi would create this container.
+    let markers = format!("{}-commits", fixture.path);
+    ok(client.create(markers, "")).await;
     for fate in FATES {
         let connections = proxy.accepted();
         proxy.disconnect_at_request(OpCode::MULTI, 1, fate);
         ok(barrier.set()).await;
         assert!(synced_stat(&observer, &fixture.path).await.is_some());
-        proxy.disconnect_at_request(OpCode::DELETE, 1, fate);
+        proxy.disconnect_at_request(OpCode::MULTI, 1, fate);
         ok(barrier.remove()).await;
         assert!(synced_stat(&observer, &fixture.path).await.is_none());
         // Both requests must have triggered a disconnect.

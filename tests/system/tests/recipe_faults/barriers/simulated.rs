@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use testkit::cancel::drop_after;
 use testkit::proxy::{Direction, Proxy, RequestFate};
-use testkit::wait::eventually;
+use testkit::wait::{eventually, with_timeout};
 use testkit::{scaled, seed};
 use tests::recipe_support::barriers::{double_barrier, leave};
 use tests::recipe_support::{
@@ -117,8 +117,8 @@ async fn double_barrier_makes_progress_under_chaos() {
     println!("{entered} entered");
     assert!(entered > scaled(10, 100), "{entered}; seed {seed}");
     // As in Curator, the `ready` node is left behind if the last member in the barrier lost its
-    // session or was canceled. The next member must delete this stale node, and must not treat it
-    // as a signal to enter.
+    // session. The next member must delete this stale node, and must not treat it as a signal to
+    // enter.
     wait_until_empty(&server, PATH, &["ready"]).await;
     let client = server.proxy().client(TIMEOUT).await;
     let barrier = DistributedDoubleBarrier::new(&client, PATH, MEMBERS).unwrap();
@@ -324,5 +324,72 @@ async fn timed_waits_report_outage_as_unreachable() {
     assert_unreachable(&fails(guard.leave_timeout(SETTLE)).await, Outcome::Unknown);
     assert!(started.elapsed() < Duration::from_secs(4));
     proxy.heal();
-    wait_until_empty(&server, "/double", &["ready"]).await;
+    wait_until_empty(&server, "/double", &[]).await;
+}
+
+/// The other client sets the barrier while the first calls are in flight, or unpolled.
+#[tokio::test(start_paused = true)]
+async fn wait_sees_every_set_that_returned_before_it_was_called() {
+    const STEP: Duration = Duration::from_millis(1);
+    for steps in 0..30 {
+        let (server, proxy, client) = simulate(TICK, TIMEOUT).await;
+        let owner = DistributedBarrier::new(&server.client(TIMEOUT).await, PATH).unwrap();
+        let waiter = DistributedBarrier::new(&client, PATH).unwrap();
+        proxy.latency(5 * STEP);
+        for _ in 0..steps {
+            drop(timeout(STEP, waiter.wait()).await);
+        }
+        ok(owner.set()).await;
+        assert!(timeout(TIMEOUT, waiter.wait()).await.is_err(), "{steps}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn double_barrier_leaves_nothing_behind_however_its_members_go() {
+    for ending in [
+        "drop",
+        "timeout",
+        "canceled leave",
+        "outage",
+        "canceled enter",
+    ] {
+        let server = TestServer::simulated(TICK);
+        let (client, proxy) = connect(&server).await;
+        let barrier = double_barrier(PATH, &client, 2);
+        let (first, second) = if ending == "canceled enter" {
+            let mut entering = Box::pin(barrier.enter());
+            assert!(timeout(SETTLE, &mut entering).await.is_err());
+            drop(ok(barrier.enter()).await);
+            sleep(SETTLE).await;
+            (None, None)
+        } else {
+            let guards = ok(async { tokio::try_join!(barrier.enter(), barrier.enter()) }).await;
+            (Some(guards.0), Some(guards.1))
+        };
+        match (ending, first) {
+            ("timeout", Some(first)) => assert_times_out(first.leave_timeout(SETTLE)).await,
+            ("canceled leave", Some(first)) => {
+                assert!(timeout(SETTLE, first.leave()).await.is_err())
+            }
+            ("outage", _) => start_outage(&client, &proxy).await,
+            _ => {}
+        }
+        drop(second);
+        proxy.heal();
+        sleep(STEP_TIMEOUT).await;
+        assert_eq!(child_names(&client, "/").await, ["zookeeper"], "{ending}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_cleanup_of_dropped_member_does_not_delete_ready_node_of_next_round() {
+    let server = TestServer::simulated(TICK);
+    let (slow, proxy) = connect(&server).await;
+    let (other, _) = connect(&server).await;
+    let guard = ok(double_barrier(PATH, &slow, 1).enter()).await;
+    let next_round = double_barrier(PATH, &other, 1);
+    let overtake = proxy.before_request(OpCode::MULTI, 1, ok(next_round.enter()));
+    let (_inside, ()) = tokio::join!(biased; with_timeout(overtake), async { drop(guard) });
+    sleep(TIMEOUT).await;
+    assert!(ok(other.exists(format!("{PATH}/ready"))).await.is_some());
 }

@@ -212,7 +212,8 @@ async fn at_most_once_replica_does_not_retry_an_older_replicas_period() {
 #[tokio::test(start_paused = true)]
 async fn shutdown_signals_the_run_and_drops_it_after_the_grace_period() {
     for (cleanup, is_outage, seconds, outcome) in [
-        (SECOND * 2, false, 2, RunOutcome::Succeeded),
+        // Although it returns `Ok`, the run may have stopped early.
+        (SECOND * 2, false, 2, RunOutcome::Interrupted),
         (HOUR, false, 3, RunOutcome::Interrupted),
         (HOUR, true, 8, RunOutcome::Crashed),
     ] {
@@ -234,8 +235,26 @@ async fn shutdown_signals_the_run_and_drops_it_after_the_grace_period() {
         assert_eq!(started.elapsed().as_secs(), seconds);
         sleep(SECOND * 10).await;
         let status = service.status().await;
-        assert_eq!(status.pending.is_none(), outcome == RunOutcome::Succeeded);
+        assert!(status.pending.is_some());
         assert_eq!(status.history[0].outcome, outcome);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn run_that_cannot_have_seen_its_cancellation_is_done() {
+    for is_shutdown in [true, false] {
+        let service = Service::new().await;
+        let limit = if is_shutdown { HOUR } else { SECOND };
+        let builder = service.minutely(AtLeastOnce).run_timeout(limit);
+        let job = service.history.start_sleeper(builder, SECOND * 2);
+        service.history.wait(1).await;
+        if is_shutdown {
+            job.shutdown().await.unwrap();
+        }
+        sleep(SECOND * 10).await;
+        let status = service.status().await;
+        assert_eq!(status.history[0].outcome, RunOutcome::Succeeded);
+        assert_eq!(status.pending, None);
     }
 }
 

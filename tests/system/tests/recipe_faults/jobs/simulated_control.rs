@@ -132,11 +132,12 @@ async fn timeout_signals_a_run_and_then_drops_it_with_its_tasks() {
     let _job = service.history.start(builder, async |run| {
         match run.attempt() {
             1 => run.guard().spawn(pending()).await.unwrap(),
-            _ => run.cancellation_token().cancelled().await,
+            2 => run.cancellation_token().cancelled().await,
+            _ => assert!(!run.cancellation_token().is_cancelled()),
         }
         Ok(())
     });
-    service.until("22:14:30").await;
+    service.until("22:14:50").await;
     let error = errors.next().await.unwrap().to_string();
     assert!(error.contains("run_timeout of 5s"), "{error}");
     let runs = service.status().await.history.into_iter();
@@ -148,7 +149,11 @@ async fn timeout_signals_a_run_and_then_drops_it_with_its_tasks() {
     });
     assert_eq!(
         Vec::from_iter(runs),
-        [(RunOutcome::Succeeded, 5), (RunOutcome::TimedOut, 15)]
+        [
+            (RunOutcome::Succeeded, 0),
+            (RunOutcome::TimedOut, 5),
+            (RunOutcome::TimedOut, 15)
+        ]
     );
 }
 

@@ -10,7 +10,7 @@ use tests::recipe_support::{assert_kind, fails, next_ok, ok, start_outage};
 use tests::server::TestServer;
 use tokio::time::{sleep, timeout};
 use zk_client::{Acl, Client};
-use zk_recipes::leader::LeaderObserver;
+use zk_recipes::leader::{LeaderObserver, LeaderState};
 use zk_recipes::{Error, LeaderLatch, LeaderSelector};
 
 const PATH: &str = "/election";
@@ -64,6 +64,33 @@ async fn latch_resigns_when_its_work_panics() {
         ok(second.close()).await;
         drop(ok(first.leadership()).await);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn latch_gives_up_unclaimed_terms_after_a_panic_until_a_guard_is_taken() {
+    let (client, _proxy) = connect(&simulated_server()).await;
+    let first = latch(&client, "first");
+    let term = ok(first.leadership()).await;
+    assert_kind!(fails(term.spawn(async { work() })).await, TaskPanicked(_));
+    drop(term);
+    for _ in 0..2 {
+        // The first latch is alone, so it is elected again.
+        sleep(TIMEOUT / 10).await;
+        assert!(first.is_leading());
+        let second = latch(&client, "second");
+        drop(ok(second.leadership_timeout(TIMEOUT)).await);
+        ok(second.close()).await;
+    }
+
+    let token = ok(first.leadership()).await.fencing_token();
+    sleep(TIMEOUT * 2).await;
+    assert_eq!(first.state(), LeaderState::Leading(token));
+    // A later term needs no guard either.
+    assert!(first.resign());
+    sleep(TIMEOUT / 10).await;
+    let state = first.state();
+    sleep(TIMEOUT * 2).await;
+    assert!(state.is_leading() && first.state() == state);
 }
 
 #[tokio::test(start_paused = true)]

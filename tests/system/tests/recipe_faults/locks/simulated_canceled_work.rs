@@ -155,6 +155,35 @@ async fn node_remains_until_blocking_work_has_returned() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn blocking_work_that_returns_after_the_deadline_loses_its_guard() {
+    let (client, proxy) = proxied(&simulated_server(), TIMEOUT).await;
+    let guard = ok(mutex(&client, "/lock").acquire()).await;
+    let session = client.session_id();
+    // The deadline of a new session is as late as its expiry.
+    sleep(TIMEOUT * 2).await;
+    let (started_tx, started) = mpsc::channel();
+    let (finish, finished) = mpsc::channel();
+    let blocking = guard.spawn_blocking(move |_| {
+        started_tx.send(()).unwrap();
+        finished.recv().unwrap();
+    });
+    started.recv().unwrap();
+    proxy.blackhole(true);
+    while !client.safe_for().is_zero() {
+        advance(STEP).await;
+    }
+    finish.send(()).unwrap();
+    let error = blocking.await.unwrap_err();
+    assert_kind!(error, MayHaveExpired);
+    assert!(error.is_transient(), "{error}");
+    proxy.blackhole(false);
+    assert!(client.wait_until_safe(session).await);
+    assert_eq!(guard.state(), CANCELED);
+    let next = ok(mutex(&client, "/lock").acquire()).await;
+    assert!(next.fencing_token() > guard.fencing_token());
+}
+
+#[tokio::test(start_paused = true)]
 async fn multi_lock_keeps_its_node_in_a_healthy_session() {
     let server = simulated_server();
     let (client, proxy) = proxied(&server, TIMEOUT).await;

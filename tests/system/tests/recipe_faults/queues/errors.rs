@@ -115,10 +115,8 @@ async fn consumer_explains_that_it_cannot_drain_a_queue_that_fills_a_quota() {
     for part in ["cannot be drained", "lock_path", "max_items"] {
         assert_message(&error, part);
     }
-    // A simple queue has neither option.
-    let error = fails(simple.take()).await;
-    assert_message(&error, "cannot be drained");
-    assert!(!error.to_string().contains("lock_path"), "{error}");
+    // A take needs no claim, and goes without its commit marker.
+    assert_eq!(ok(simple.take()).await, "hint");
 
     let advised = DistributedQueue::builder(&client, "/app/jobs").lock_path("/claims");
     drain(&mut advised.build().unwrap().consume(), stored).await;

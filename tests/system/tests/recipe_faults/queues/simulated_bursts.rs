@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use futures_util::{FutureExt as _, StreamExt as _, stream};
-use testkit::proxy::Direction;
+use testkit::proxy::{Direction, RequestFate};
 use tests::recipe_support::{TICK, child_names, create, fails, ok, simulate, start_outage};
 use tests::server::Connect as _;
 use tokio::task::{JoinSet, unconstrained};
 use tokio::time::{Instant, sleep};
 use zk_client::OpCode;
-use zk_recipes::InterProcessMutex;
+use zk_recipes::atomic::DistributedAtomicLong;
+use zk_recipes::{DistributedBarrier, InterProcessMutex};
 
 use super::simulated_delivery::{PATH, SECOND, queue};
 
@@ -32,12 +33,51 @@ async fn bursts_reuse_their_markers_and_leave_few_behind() {
     for _ in 0..3 {
         ok(try_join_all((0..BURST).map(|_| queue.put("job")))).await;
     }
-    assert!(start.elapsed() < 4 * ROUND_TRIP, "{:?}", start.elapsed());
+    // Only the first burst waits for new markers.
+    assert_eq!(start.elapsed(), 4 * ROUND_TRIP);
+    assert_eq!(proxy.request_count(OpCode::CREATE2), BURST - 1);
     assert_eq!(proxy.request_count(OpCode::MULTI), 3 * BURST);
     assert_eq!(proxy.request_count(OpCode::DELETE), 0);
 
     sleep(3 * SECOND).await;
     assert_eq!(child_names(&client, MARKERS).await.len(), IDLE_MARKERS);
+}
+
+#[tokio::test(start_paused = true)]
+async fn bursts_that_lose_their_connection_do_not_stall_later_calls() {
+    const BURSTS: usize = 5;
+    let (_server, proxy, client) = simulate(TICK, SESSION).await;
+    let queue = queue(&client);
+    ok(queue.put("first")).await;
+    proxy.latency(ROUND_TRIP / 2);
+    let start = Instant::now();
+    for _ in 0..BURSTS {
+        proxy.disconnect_at_request(OpCode::MULTI, 1, RequestFate::Withheld);
+        ok(try_join_all(
+            (0..MAX_TRANSACTIONS).map(|_| queue.put("job")),
+        ))
+        .await;
+        // Otherwise the next burst would reuse the markers.
+        sleep(3 * SECOND).await;
+    }
+    assert!(
+        start.elapsed() < 4 * SECOND * BURSTS as u32,
+        "{:?}",
+        start.elapsed()
+    );
+    assert_eq!(child_names(&client, MARKERS).await.len(), IDLE_MARKERS);
+
+    let start = Instant::now();
+    let counter = DistributedAtomicLong::new(&client, "/counter").unwrap();
+    ok(counter.add(1)).await;
+    ok(DistributedBarrier::new(&client, "/gate").unwrap().set()).await;
+    ok(try_join_all(
+        (0..MAX_TRANSACTIONS).map(|_| queue.put("job")),
+    ))
+    .await;
+    assert!(start.elapsed() < SECOND, "{:?}", start.elapsed());
+    let items = (BURSTS + 1) * MAX_TRANSACTIONS + 1;
+    assert_eq!(ok(queue.len()).await as usize, items);
 }
 
 #[tokio::test(start_paused = true)]
@@ -48,7 +88,7 @@ async fn put_after_burst_does_not_try_every_deleted_marker() {
     ok(server.client(SESSION).await.delete(MARKERS).with_children()).await;
     proxy.clear_requests();
     ok(queue.put("job")).await;
-    // The first fails on its marker, and the second on the missing container.
+    // The first fails on its marker, and the second creates another with its container.
     assert_eq!(proxy.request_count(OpCode::MULTI), 3);
 }
 
@@ -113,7 +153,7 @@ async fn burst_leaves_room_for_locks_under_low_ephemeral_limit() {
     assert!(child_names(&client, MARKERS).await.len() <= 20);
 }
 
-/// The markers of canceled puts, and of puts that were sent again, cannot be deleted at once.
+/// The markers of canceled puts cannot be deleted at once.
 #[tokio::test(start_paused = true)]
 async fn puts_that_time_out_on_flapping_link_leave_room_for_locks() {
     const FLAPS: usize = 10;

@@ -283,14 +283,14 @@ async fn node_with_many_items_is_written_only_when_released_or_finished() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn empty_simple_queue_leaves_no_nodes() {
+async fn empty_simple_queue_leaves_only_its_own_node() {
     let (_server, _, client) = simulate(TICK, TIMEOUT).await;
     let queue = SimpleDistributedQueue::new(&client, "/replies/17").unwrap();
     queue.put("reply").await.unwrap();
     queue.take().await.unwrap();
     drop(queue);
     sleep(300 * SECOND).await;
-    assert_eq!(child_names(&client, "/").await, ["zookeeper"]);
+    assert_eq!(child_names(&client, "/replies").await, ["17"]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -102,14 +102,12 @@ async fn peek_many_reads_items_that_are_too_large_for_a_batch() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn concurrent_puts_are_pipelined_up_to_max_items() {
+async fn concurrent_puts_of_one_handle_fill_the_queue_up_to_max_items() {
     for count in SIZES {
-        let (client, proxy) = connect().await;
+        let (client, _proxy) = connect().await;
         let queue = DistributedQueue::builder(&client, PATH).max_items(count + 1);
         let queue = queue.build().unwrap();
         ok(queue.put("first")).await;
-        proxy.clear_requests();
-        let started = Instant::now();
         let puts = items(2 * count).map(|item| queue.put(item).fail_if_full());
         let results = join_all(puts).await;
         let (admitted, refused) = results.split_at(count as usize);
@@ -118,10 +116,24 @@ async fn concurrent_puts_are_pipelined_up_to_max_items() {
             result.as_ref().is_err_and(zk_recipes::Error::is_timed_out)
         };
         assert!(refused.iter().all(is_refused));
-        let elapsed = started.elapsed();
-        assert!(elapsed <= 10 * ROUND_TRIP, "{count} puts: {elapsed:?}");
-        assert!(proxy.request_count(OpCode::EXISTS) <= 10);
         assert_eq!(ok(queue.len()).await, count + 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn separate_producers_exceed_max_items_by_little() {
+    const LIMIT: u32 = 100;
+    for producers in [2, 8, 32] {
+        let (client, _proxy) = connect().await;
+        let builder = DistributedQueue::builder(&client, PATH).max_items(LIMIT);
+        let burst = async |_| {
+            let queue = builder.clone().build().unwrap();
+            join_all(items(2 * LIMIT).map(|item| queue.put(item).fail_if_full())).await;
+        };
+        join_all((0..producers).map(burst)).await;
+        let stored = ok(builder.build().unwrap().len()).await;
+        println!("{producers} producers have stored {stored} items");
+        assert!((LIMIT..=LIMIT + 2 * producers).contains(&stored));
     }
 }
 

@@ -250,7 +250,10 @@ async fn late_marker_of_canceled_put_is_deleted_after_delay() {
     let fixture = Fixture::start().await;
     create(&fixture.client, MARKERS, "").await;
     let queue = queue_at(&fixture.client, PATH);
-    fixture.cancel_late_call(queue.put("job")).await;
+    fixture.hold(OpCode::CREATE2, 1);
+    fixture.proxy.refuse(true);
+    assert!(timeout(TICK, queue.put("job")).await.is_err());
+    fixture.proxy.heal();
     fixture.commit_late().await;
     assert_eq!(fixture.child_count(MARKERS).await, 1);
 
@@ -264,10 +267,13 @@ async fn marker_of_put_that_is_canceled_on_healthy_connection_is_deleted_at_once
     create(&fixture.client, MARKERS, "").await;
     let queue = queue_at(&fixture.client, PATH);
     fixture.proxy.latency(TICK / 8);
-    assert!(timeout(TICK / 8, queue.put("job")).await.is_err());
-    sleep(SETTLE).await;
-    assert_eq!(fixture.child_count(PATH).await, 1);
-    assert_eq!(fixture.child_count(MARKERS).await, 0);
+    // The put is canceled while it creates its marker, and then while it commits.
+    for (polled_for, items) in [(TICK / 8, 0), (3 * TICK / 8, 1)] {
+        assert!(timeout(polled_for, queue.put("job")).await.is_err());
+        sleep(SETTLE).await;
+        assert_eq!(fixture.child_count(PATH).await, items);
+        assert_eq!(fixture.child_count(MARKERS).await, 0);
+    }
 }
 
 /// Starts a recipe of `kind` whose node is [`NODE`], and waits until that exists.

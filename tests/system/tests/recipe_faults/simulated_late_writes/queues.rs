@@ -1,9 +1,11 @@
 //! A put, a take or an ack that commits late is applied once, and reports what happened.
 
+use std::pin::pin;
+
 use futures_util::future::join_all;
 use testkit::proxy::{HEARTBEAT, RequestFate};
 use tests::recipe_support::queues::{drain, next_delivery, queue_at};
-use tests::recipe_support::{TICK, anyone, create, fails, ok};
+use tests::recipe_support::{TICK, anyone, child_names, create, fails, ok};
 use tokio::time::{Duration, sleep, timeout};
 use zk_client::{Acl, ErrorCode, OpCode, Outcome, Perms};
 use zk_recipes::queues::SimpleDistributedQueue;
@@ -18,20 +20,34 @@ async fn late_put_is_not_applied_after_handle_is_dropped() {
     ok(queue_at(&fixture.client, PATH).put("job")).await;
     fixture.commit_late().await;
     assert_eq!(fixture.child_count(PATH).await, 1);
-    assert_eq!(fixture.child_count(MARKERS).await, 1);
-
-    sleep(DELAY).await;
     assert_eq!(fixture.child_count(MARKERS).await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_put_is_not_applied_after_an_operator_deletes_its_marker() {
+    let fixture = Fixture::start().await;
+    create(&fixture.client, MARKERS, "").await;
+    let queue = queue_at(&fixture.client, PATH);
+    fixture.hold(OpCode::MULTI, 1);
+    ok(queue.put("job")).await;
+    for marker in child_names(&fixture.other, MARKERS).await {
+        ok(fixture.other.delete(format!("{MARKERS}/{marker}"))).await;
+    }
+    fixture.commit_late().await;
+    assert_eq!(fixture.child_count(PATH).await, 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn late_first_put_of_new_queue_is_not_applied() {
     const NEW_PATH: &str = "/new";
-    let fixture = Fixture::start().await;
-    fixture.hold(OpCode::MULTI, 1);
-    ok(queue_at(&fixture.client, NEW_PATH).put("job")).await;
-    fixture.commit_late().await;
-    assert_eq!(fixture.child_count(NEW_PATH).await, 1);
+    // The multis create the markers' container, find the queue missing, and add the item.
+    for nth in 1..=3 {
+        let fixture = Fixture::start().await;
+        fixture.hold(OpCode::MULTI, nth);
+        ok(queue_at(&fixture.client, NEW_PATH).put("job")).await;
+        fixture.commit_late().await;
+        assert_eq!(fixture.child_count(NEW_PATH).await, 1, "{nth}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -49,7 +65,7 @@ async fn late_put_is_not_applied_if_its_retry_is_canceled() {
 
 #[tokio::test(start_paused = true)]
 async fn put_that_commits_just_before_its_retry_is_applied_once() {
-    // The first put creates the marker, and later ones update it.
+    // The first put has a new marker, and later ones reuse it.
     for earlier_puts in [0, 1] {
         let fixture = Fixture::start().await;
         create(&fixture.client, MARKERS, "").await;
@@ -75,11 +91,11 @@ async fn late_put_is_not_applied_after_late_first_put_that_was_canceled() {
     fixture.hold(OpCode::MULTI, 1);
     ok(queue.put("job")).await;
 
-    // The canceled put creates its marker, which must not let the other one commit again.
+    // The canceled put's marker is gone, and the other's has changed.
     fixture.commit_late().await;
     fixture.commit_late().await;
-    assert_eq!(fixture.child_count(PATH).await, 2);
-    assert_eq!(drain(&mut queue.consume(), 2).await, ["job", "canceled"]);
+    assert_eq!(fixture.child_count(PATH).await, 1);
+    assert_eq!(drain(&mut queue.consume(), 1).await, ["job"]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -103,6 +119,8 @@ async fn late_put_of_burst_is_applied_once_if_another_put_is_canceled() {
     let fixture = Fixture::start().await;
     create(&fixture.client, MARKERS, "").await;
     let queue = queue_at(&fixture.client, PATH);
+    // These leave a marker for each of the puts below.
+    join_all((0..PUTS).map(|_| ok(queue.put("earlier")))).await;
     // All puts are lost, and the first and the last are late.
     fixture.hold(OpCode::MULTI, 1);
     fixture.proxy.refuse(true);
@@ -119,7 +137,8 @@ async fn late_put_of_burst_is_applied_once_if_another_put_is_canceled() {
     ok(last).await;
     fixture.commit_late().await;
     fixture.commit_late().await;
-    assert_eq!(fixture.child_count(PATH).await, PUTS);
+    // The canceled put can no longer commit, because its marker is gone.
+    assert_eq!(fixture.child_count(PATH).await, 2 * PUTS - 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -149,11 +168,20 @@ async fn lost_put_does_not_go_without_marker_if_its_marker_is_refused() {
     let other = &fixture.other;
     create(other, MARKERS, "").await;
     let queue = queue_at(&fixture.client, PATH);
-    let deny = ok(other.set_acl(MARKERS, [anyone(Perms::READ | Perms::ADMIN)]));
+    let set_marker_acl = async |acl| {
+        let marker = child_names(other, MARKERS).await.remove(0);
+        ok(other.set_acl(format!("{MARKERS}/{marker}"), [acl])).await;
+    };
+    let deny = async {
+        set_marker_acl(anyone(Perms::READ | Perms::ADMIN)).await;
+        // This keeps the marker from being deleted.
+        ok(other.set_acl(MARKERS, [anyone(Perms::READ | Perms::ADMIN)])).await;
+    };
     let put = fixture.lose_transaction(RequestFate::Late, queue.put("job"), deny);
     assert_eq!(fails(put).await.outcome(), Outcome::Unknown);
+    assert_eq!(fixture.child_count(PATH).await, 0);
 
-    ok(other.set_acl(MARKERS, [Acl::open_unsafe()])).await;
+    set_marker_acl(Acl::open_unsafe()).await;
     fixture.commit_late().await;
     assert_eq!(fixture.child_count(PATH).await, 1);
 }
@@ -185,4 +213,36 @@ async fn take_returns_its_item_whenever_its_delete_commits_late() {
         assert_eq!(taken, "first", "{op} {nth}");
         assert_eq!(ok(queue.len()).await, 1, "{op} {nth}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn put_keeps_its_marker_after_a_transient_refusal() {
+    let fixture = Fixture::start().await;
+    let Fixture { client, proxy, .. } = &fixture;
+    create(client, MARKERS, "").await;
+    let queue = queue_at(client, PATH);
+    proxy.reject(OpCode::CREATE2, ErrorCode::THROTTLED_OP);
+    let mut put = pin!(queue.put("job"));
+    assert!(timeout(SETTLE, &mut put).await.is_err());
+    assert_eq!(proxy.request_count(OpCode::MULTI), 0);
+    proxy.heal();
+    ok(put).await;
+    assert_eq!(fixture.child_count(MARKERS).await, 1);
+}
+
+/// A container would be deleted and re-created meanwhile, and would then reuse the item's name.
+#[tokio::test(start_paused = true)]
+async fn slow_take_does_not_delete_the_item_of_a_later_put() {
+    let fixture = Fixture::with_session_timeout(20 * DELAY).await;
+    let queue_of = |client| SimpleDistributedQueue::new(client, "/hints").unwrap();
+    let slow = queue_of(&fixture.client);
+    let fast = queue_of(&fixture.other);
+    ok(slow.put("first")).await;
+    let overtake = fixture.proxy.before_request(OpCode::MULTI, 1, async {
+        assert_eq!(ok(fast.take()).await, "first");
+        sleep(5 * DELAY).await;
+        ok(fast.put("second")).await;
+    });
+    let ((), taken) = tokio::join!(biased; overtake, slow.take());
+    assert_eq!(taken.unwrap(), "second");
 }

@@ -6,6 +6,7 @@
 //! prefer an item that has just failed again to the older ones behind it.
 
 use clap::Args;
+use zk_client::__private::ErrorExt as _;
 use zk_client::{Client, CreateMode, Error};
 
 use crate::failure::Failure;
@@ -124,8 +125,8 @@ async fn move_back(client: &Client, path: &str, name: &str, prefix: &str) -> Res
         if error.is_node_exists() && failed_at(&claim) {
             return Ok(Fate::Claimed);
         } else if error.is_no_node() && failed_at(&item) {
-            create_queue(client, path, is_simple).await?;
-        } else if error.is_transient() && lost_replies < MAX_LOST_REPLIES {
+            create_queue(client, path).await?;
+        } else if error.is_temporary() && lost_replies < MAX_LOST_REPLIES {
             lost_replies += 1;
         } else if !is_outdated {
             return Err(error.into());
@@ -133,14 +134,8 @@ async fn move_back(client: &Client, path: &str, name: &str, prefix: &str) -> Res
     }
 }
 
-async fn create_queue(client: &Client, path: &str, is_simple: bool) -> Result<(), Error> {
-    // As in Curator, the server deletes a simple queue once it is empty.
-    let mode = if is_simple {
-        CreateMode::Container
-    } else {
-        CreateMode::Persistent
-    };
-    match client.create(path, "").mode(mode).idempotent().await {
+async fn create_queue(client: &Client, path: &str) -> Result<(), Error> {
+    match client.create(path, "").idempotent().await {
         Err(error) if !error.is_node_exists() => Err(error),
         _ => Ok(()),
     }

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use super::*;
+use crate::znode::commit_marker::Parent;
 
 const WRITES: usize = 3;
 const MAX_FAULTS: u8 = 6;
@@ -25,14 +26,10 @@ enum Flaw {
     MovesInDoubt,
     /// Any new version counts as the call's own commit.
     VersionReplacesToken,
-    /// A marker under a recipe's node is created by the transaction, as in a container.
-    SkipsAttach,
-    /// A lost create of a recipe's node is sent again.
+    /// A lost transaction that creates its marker is sent again.
     ResendsCreate,
     /// A marker is deleted at once, even if its create got no reply.
     DeletesAtOnce,
-    /// Another client deletes a marker from a container while its create may still commit.
-    ContainerIsEmptied,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -102,7 +99,7 @@ impl World {
         }
         self.has_parent |= request.creates_parent;
         if !self.has_parent {
-            return Event::ParentMissing;
+            return Event::Refused;
         }
         let node = Node {
             version: version.map_or(0, |version| version + 1),
@@ -116,19 +113,19 @@ impl World {
     }
 
     fn start_call(&mut self, config: Config) {
-        let is_under_recipe = config.parent == Parent::Recipe;
-        let creates_parent = is_under_recipe && !self.has_parent;
+        let creates_parent = config.parent == Parent::Recipe && !self.has_parent;
         let idle = self.idle.take_if(|_| !creates_parent);
         let mut marker = idle.unwrap_or_else(|| Marker {
             id: (0..MarkerId::MAX).find(|id| !self.matters(*id)).unwrap(),
             state: MarkerState::default(),
         });
-        let needs_attach = is_under_recipe && idle.is_none() && !creates_parent;
+        // A container is created together with the marker.
+        self.has_parent |= config.parent == Parent::Container && idle.is_none();
         self.may_be_unknown |= creates_parent;
         self.call = Some(Call {
             step: marker.state.begin(),
             marker,
-            is_attach: needs_attach && config.flaw != Some(Flaw::SkipsAttach),
+            is_attach: idle.is_none() && !creates_parent,
             creates_parent,
         });
     }
@@ -161,22 +158,17 @@ impl World {
                 Event::Read { version, has_token }
             }
             (Step::Check, _) => Event::Unreadable,
-            (Step::CreateParent, _) if is_live => {
-                self.has_parent = true;
-                Event::ParentCreated
-            }
             _ => Event::Refused,
         };
         self.deliver(call, event, config);
     }
 
     fn deliver(&mut self, mut call: Call, event: Event, config: Config) {
-        let parent = match (config.flaw, event) {
-            (Some(Flaw::ResendsCreate), Event::Read { .. }) => Parent::Container,
-            (Some(Flaw::SkipsAttach), Event::Read { .. }) if self.has_parent => Parent::Container,
-            _ => config.parent,
-        };
-        call.step = call.marker.state.next(event, parent);
+        call.step = call.marker.state.next(event);
+        let is_missing = matches!(event, Event::Read { version: None, .. });
+        if is_missing && call.creates_parent && config.flaw == Some(Flaw::ResendsCreate) {
+            call.step = Step::Send;
+        }
         if call.step == Step::Abort && config.flaw == Some(Flaw::MovesInDoubt) {
             call.step = Step::Finish(Outcome::NotDone);
         }
@@ -223,9 +215,6 @@ impl World {
             }
             Cleanup::DeleteTwice => {
                 self.deleted_soon.insert(unused.id);
-                self.deleted_after_late_writes.insert(unused.id);
-            }
-            Cleanup::DeleteAfterLateWrites => {
                 self.deleted_after_late_writes.insert(unused.id);
             }
         }
@@ -320,14 +309,12 @@ impl World {
             });
         }
         match config.parent {
-            Parent::Container => {
+            Parent::Container | Parent::Sibling => {
                 if self.has_parent && self.nodes.is_empty() {
                     add(false, &|world| world.has_parent = false);
                 }
                 for id in self.nodes.keys() {
-                    if self.is_settled(*id) || config.flaw == Some(Flaw::ContainerIsEmptied) {
-                        add(true, &|world| _ = world.nodes.remove(id));
-                    }
+                    add(true, &|world| _ = world.nodes.remove(id));
                 }
             }
             // Another client deletes the recipe's node with its markers, or creates it.
@@ -337,17 +324,6 @@ impl World {
             }),
         }
         next
-    }
-
-    /// Returns whether every create of the marker has had a reply.
-    fn is_settled(&self, id: MarkerId) -> bool {
-        let mut in_use = self
-            .call
-            .map(|call| call.marker)
-            .into_iter()
-            .chain(self.idle);
-        !self.deleted_after_late_writes.contains(&id)
-            && !in_use.any(|marker| marker.id == id && marker.state.unanswered != Creates::None)
     }
 
     fn check(&self) -> Result<(), &'static str> {
@@ -476,16 +452,8 @@ fn model_catches_each_flaw() {
             3,
             WRONG_OUTCOME,
         ),
-        (Flaw::SkipsAttach, Parent::Recipe, 3, APPLIED_TWICE),
         (Flaw::ResendsCreate, Parent::Recipe, 2, APPLIED_TWICE),
         (Flaw::DeletesAtOnce, Parent::Container, 1, LEAKED),
-        (Flaw::DeletesAtOnce, Parent::Container, 1, APPLIED_TWICE),
-        (
-            Flaw::ContainerIsEmptied,
-            Parent::Container,
-            2,
-            APPLIED_TWICE,
-        ),
     ];
     for (flaw, parent, faults, violation) in cases {
         let flaw = Some(flaw);
