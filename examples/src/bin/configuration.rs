@@ -44,12 +44,19 @@ async fn main() -> Result<(), BoxError> {
     let mut tasks = JoinSet::new();
     tasks.spawn(serve(listener, config.clone()));
     tasks.spawn(log_changes(config.clone()));
+    let mut wait_for = async |expected| {
+        tokio::select! {
+            requests = request_until(address, expected) => requests,
+            // The tasks end only with an error, such as a rejected login.
+            Some(ended) = tasks.join_next() => ended?.and(Err("the service has stopped".into())),
+        }
+    };
 
-    let mut requests = request_until(address, "hello in English").await?;
+    let mut requests = wait_for("hello in English").await?;
     editor
         .update(|current| *current = settings("bonjour", "French"))
         .await?;
-    requests += request_until(address, "bonjour in French").await?;
+    requests += wait_for("bonjour in French").await?;
 
     // Write invalid JSON: the string is not quoted.
     let language = format!("{PATH}/language");
@@ -61,14 +68,14 @@ async fn main() -> Result<(), BoxError> {
         .ok_or("the configuration was closed")?
         .is_ok()
     {}
-    requests += request_until(address, "bonjour in French").await?;
+    requests += wait_for("bonjour in French").await?;
 
     server.expire_session(&client);
     let mut transaction = operator.multi();
     transaction.set_data(&language, r#""Italian""#);
     transaction.set_data(format!("{PATH}/greeting"), r#""ciao""#);
     transaction.commit().await?;
-    requests += request_until(address, "ciao in Italian").await?;
+    requests += wait_for("ciao in Italian").await?;
 
     tasks.shutdown().await;
     println!("correct: {requests} requests were each served from a consistent configuration");

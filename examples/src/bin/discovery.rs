@@ -74,6 +74,7 @@ async fn churn_instances(
     println!("ben leaves");
     ben.registration.unregister().await?;
     ben.task.abort();
+    ben.client.close().await?;
 
     // A crashed instance stays registered until its session expires, so callers must skip it.
     println!("cleo crashes");

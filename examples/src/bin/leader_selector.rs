@@ -69,6 +69,8 @@ async fn main() -> Result<(), BoxError> {
         let mut terms = state.terms.subscribe();
         tokio::select! {
             Some(error) = errors.next() => return Err(error.into()),
+            // It stops by itself if its client fails, as after a rejected login.
+            Err(error) = handle.stopped() => return Err(error.into()),
             _ = terms.wait_for(|terms| terms.iter().all(|&count| count >= 2)) => {}
         }
         // Let a running job finish, and then release leadership.

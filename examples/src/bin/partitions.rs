@@ -60,14 +60,26 @@ async fn main() -> Result<(), BoxError> {
 
     let ada = join("ada").await?;
     let bob = join("bob").await?;
-    let before = balanced(&["ada", "bob"]).await?;
+    // A worker stops by itself if its client fails, as after a rejected login.
+    let stopped = async || tokio::try_join!(ada.stopped(), bob.stopped());
+    let before = tokio::select! {
+        owners = balanced(&["ada", "bob"]) => owners?,
+        Err(error) = stopped() => return Err(error.into()),
+    };
     let eve = join("eve").await?;
-    balanced(&["ada", "bob", "eve"]).await?;
+    tokio::select! {
+        owners = balanced(&["ada", "bob", "eve"]) => owners?,
+        Err(error) = stopped() => return Err(error.into()),
+        Err(error) = eve.stopped() => return Err(error.into()),
+    };
     for share in eve.status().await?.shares {
         println!("{}: {:?}", share.member, share.partitions);
     }
     eve.shutdown().await?;
-    let after = balanced(&["ada", "bob"]).await?;
+    let after = tokio::select! {
+        owners = balanced(&["ada", "bob"]) => owners?,
+        Err(error) = stopped() => return Err(error.into()),
+    };
     tokio::try_join!(ada.shutdown(), bob.shutdown())?;
 
     let kept = before.iter().filter(|(name, old)| after[*name] == **old);

@@ -39,9 +39,12 @@ async fn consume<F: Future<Output = ()>>(
             job.run(handle(job.data().clone())).await?;
             job.ack().await
         };
-        // A job that was not acknowledged is redelivered, so keep consuming.
-        if let Err(error) = process.await {
-            eprintln!("failed to process a job: {error}");
+        match process.await {
+            Ok(()) => {}
+            // The client has stopped for good, and the stream ends.
+            Err(error) if error.is_auth_failed() => return Err(error),
+            // A job that was not acknowledged is redelivered, so keep consuming.
+            Err(error) => eprintln!("failed to process a job: {error}"),
         }
     }
     // Release any claim that was made for the canceled `next`.

@@ -46,7 +46,11 @@ async fn main() -> Result<(), BoxError> {
     let mut written = reports.subscribe();
     for version in 1..=3 {
         let new = start_replica(format!("web-{version}")).await?;
-        written.wait_for(|all| all.len() >= version * 2).await?;
+        tokio::select! {
+            all = written.wait_for(|all| all.len() >= version * 2) => drop(all?),
+            // A replica stops by itself if its client fails, as after a rejected login.
+            Err(error) = new.stopped() => return Err(error.into()),
+        }
         // Lets a run in progress finish.
         std::mem::replace(&mut replica, new).shutdown().await?;
     }

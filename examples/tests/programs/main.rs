@@ -9,6 +9,7 @@ mod leader_latch;
 mod lost_replies;
 mod migration;
 mod own_layout;
+mod rejected_login;
 #[cfg(unix)]
 mod service;
 mod test_your_service;
