@@ -3,9 +3,8 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use tests::recipe_support::{TICK, simulate};
+use tests::recipe_support::{TICK, ok, simulate};
 use tokio::time::sleep;
-use zk_recipes::error::ErrorKind;
 use zk_recipes::guard::FencingToken;
 use zk_recipes::leader::LeaderState;
 use zk_recipes::zk_client::Client;
@@ -87,16 +86,14 @@ async fn serve(latch: LeaderLatch) -> Result<(), Error> {
         };
         // The outer error comes from the election or a panic, and the inner one from your work.
         match term.spawn(one_round()).await {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => {
-                eprintln!("the work failed, so another replica takes over: {error}");
-                latch.resign();
-                drop(term);
-                sleep(Duration::from_secs(1)).await;
-            }
-            Err(error) if matches!(error.kind(), ErrorKind::TaskPanicked(_)) => break error,
-            Err(error) => eprintln!("stopped leading: {error}"),
+            Ok(Ok(())) => continue,
+            Ok(Err(error)) => eprintln!("the work failed: {error}"),
+            Err(error) => eprintln!("the work was stopped: {error}"),
         }
+        // Let another replica take over.
+        latch.resign();
+        drop(term);
+        sleep(Duration::from_secs(1)).await;
     };
     // Otherwise the other clone would keep the latch in the election, with nobody to do the work.
     if let Err(error) = latch.close().await {
@@ -106,16 +103,26 @@ async fn serve(latch: LeaderLatch) -> Result<(), Error> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn guide_loop_closes_every_clone_of_the_latch_after_a_panic() {
+async fn guide_loop_pauses_after_a_panic_and_lets_another_replica_lead() {
     let (_server, _proxy, client) = simulate(TICK, Duration::from_secs(10)).await;
     let latch = LeaderLatch::start(&client, "/leader").unwrap();
-    let error = serve(latch.clone()).await.unwrap_err();
-    assert!(
-        matches!(error.kind(), ErrorKind::TaskPanicked(_)),
-        "{error}"
-    );
-    assert_eq!(latch.state(), LeaderState::Closed);
-    assert!(latch.leader().await.unwrap().is_none());
+    let mut states = latch.state_changes();
+    let counting = tokio::spawn(async move {
+        let mut terms = 0;
+        while let Some(state) = states.next().await {
+            terms += usize::from(matches!(state, LeaderState::Leading(_)));
+        }
+        terms
+    });
+    let serving = tokio::spawn(serve(latch.clone()));
+    sleep(Duration::from_millis(3_500)).await;
+
+    let other = LeaderLatch::start(&client, "/leader").unwrap();
+    let _term = ok(other.leadership()).await;
+    ok(latch.close()).await;
+    serving.await.unwrap().unwrap();
+    let terms = counting.await.unwrap();
+    assert!((2..=6).contains(&terms), "{terms}");
 }
 
 #[test]

@@ -20,6 +20,10 @@ async fn while_present<F: Future>(client: &Client, work: F) -> Result<Option<F::
         client: client.with_session(session),
         path: created.path,
     };
+    // `close` would otherwise delete the node while the work is still running.
+    let Some(_open) = client.defer_close() else {
+        return Ok(None);
+    };
     let _heartbeat = node.client.quorum_heartbeat();
     if !node.client.wait_until_safe(session).await {
         return Ok(None);
@@ -63,8 +67,10 @@ impl Drop for OwnNode {
 
 mod tests {
     use std::future::pending;
+    use std::pin::pin;
 
     use testkit::wait::with_timeout;
+    use tokio::time::timeout;
     use zk_server_lite::{AfterDrop, Operation, ZkServer};
 
     use super::*;
@@ -159,6 +165,21 @@ mod tests {
         assert!(with_timeout(while_present(&worker, work)).await?.is_none());
         assert!(has_outlasted_change);
         Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn close_keeps_the_node_until_the_work_is_canceled() -> Result<(), BoxError> {
+        let (_server, worker, other) = start().await?;
+        let mut present = pin!(while_present(&worker, pending::<()>()));
+        assert!(timeout(SESSION_TIMEOUT, &mut present).await.is_err());
+        // The work is not polled meanwhile, as if it were blocking its thread.
+        let mut closing = pin!(worker.close());
+        assert!(timeout(SESSION_TIMEOUT / 2, &mut closing).await.is_err());
+        assert_eq!(workers(&other).await?.len(), 1);
+
+        assert_eq!(with_timeout(present).await?, None);
+        with_timeout(closing).await?;
+        Ok(wait_for_no_workers(&other).await?)
     }
 
     #[test]
