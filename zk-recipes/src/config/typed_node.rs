@@ -134,7 +134,8 @@ impl<T, F: Format<T>> TypedNode<T, F> {
         self.value.path()
     }
 
-    /// Reads the current value, or returns `None` if the node does not exist.
+    /// Reads the current value, or returns `None` if the node does not exist. For JSON, that
+    /// includes an empty node that has never been written.
     ///
     /// The result [may be stale](crate#stale-reads).
     ///

@@ -2,6 +2,7 @@
 
 #[cfg(any(feature = "jobs", feature = "partitions"))]
 pub(crate) mod recipe_task;
+#[cfg(any(feature = "simple-queue", feature = "two-phase-commit"))]
 pub(crate) mod resumable;
 
 use std::borrow::Cow;
