@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use tests::recipe_fixture::RecipeFixture;
-use tests::recipe_support::{child_names, create, next_ok, ok, setup};
+use tests::recipe_support::{child_names, create, fails, next_ok, ok, setup};
 use zk_client::Client;
 use zk_recipes::atomic::{DistributedAtomicLong, DistributedAtomicValue};
 use zk_recipes::config::{Configuration, TypedNode};
+use zk_recipes::error::{ConfigurationError, ErrorKind};
 use zk_recipes::format::Format;
 use zk_recipes::shared::{SharedCount, SharedValue};
 use zk_recipes::{Guard, InterProcessMutex};
@@ -129,4 +130,25 @@ async fn configuration_keeps_a_map_that_has_been_emptied() {
     assert!(ok(config.fetch_latest()).await.limits.is_empty());
     let limits = child_names(&client, &format!("{}/limits", fixture.path)).await;
     assert_eq!(limits, [""; 0]);
+}
+
+/// Unlike a recipe's parent, these nodes have never had children.
+#[tokio::test]
+async fn configuration_of_empty_keys_is_initialized_and_notices_its_deletion() {
+    type Tenants = BTreeMap<String, BTreeMap<String, u32>>;
+    let (fixture, client) = setup("bare-keys").await;
+    create(&client, format!("{}/ada", fixture.path), "").await;
+    let config = Configuration::<Tenants>::start(&client, &fixture.path).unwrap();
+    let initial = Tenants::from([("ben".to_owned(), BTreeMap::new())]);
+    assert!(!ok(config.initialize(&initial)).await);
+    let loaded = ok(config.fetch_latest()).await;
+
+    ok(client.delete(&fixture.path).with_children()).await;
+    let error = fails(config.fetch_latest()).await;
+    let is_deleted = matches!(
+        error.kind(),
+        ErrorKind::Configuration(ConfigurationError::Deleted)
+    );
+    assert!(is_deleted, "{error}");
+    assert_eq!(config.get(), Some(loaded));
 }

@@ -501,8 +501,8 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
 
     /// Writes the initial value, with one node per key.
     ///
-    /// Returns `false` without writing anything if the root node already has keys or data. An empty
-    /// node that `value` has no key for, such as the parent of a lock, does not count.
+    /// Returns `false` without writing anything if the root node already has keys or data. The
+    /// empty parent of a lock or an election does not count, unless `value` has a key of that name.
     ///
     /// # Errors
     ///
