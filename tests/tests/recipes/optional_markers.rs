@@ -56,3 +56,24 @@ async fn barrier_is_removed_at_a_full_quota() {
     ok(barrier.remove()).await;
     assert_eq!(ok(client.exists("/app/gate")).await, None);
 }
+
+#[tokio::test]
+async fn remove_leaves_no_container_that_it_has_created() {
+    let (fixture, client) = setup("markers-nested").await;
+    let inner = format!("{}/inner", fixture.path);
+    create(&client, &inner, "").await;
+    for path in [&inner, &fixture.path] {
+        ok(DistributedBarrier::new(&client, path).unwrap().remove()).await;
+        assert_eq!(ok(client.exists(path)).await, None);
+    }
+}
+
+#[tokio::test]
+async fn remove_keeps_a_parent_of_markers_that_it_has_found() {
+    let (fixture, client) = setup("markers-found").await;
+    let gate = format!("{}/gate", fixture.path);
+    create(&client, &gate, "").await;
+    create(&client, format!("{gate}-commits"), "").await;
+    ok(DistributedBarrier::new(&client, &gate).unwrap().remove()).await;
+    assert_eq!(child_names(&client, &fixture.path).await, ["gate-commits"]);
+}

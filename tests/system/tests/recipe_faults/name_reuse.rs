@@ -44,17 +44,17 @@ async fn race<T, U>(
     with_timeout(async { tokio::join!(biased; call, interference) }).await
 }
 
-/// Runs `call` and drops the connection before the reply to its delete, a request with `op`,
-/// arrives. Recreates `path` before the client can reconnect.
+/// Runs `call` and drops the connection before the reply to its delete arrives, which is the `nth`
+/// request with `op`. Recreates `path` before the client can reconnect.
 async fn recreate_after_delete<T>(
     proxy: &Proxy,
-    op: OpCode,
+    (op, nth): (OpCode, usize),
     other: &Client,
     path: &str,
     call: impl Future<Output = T>,
 ) -> T {
     proxy.refuse(true);
-    proxy.disconnect_at_request(op, 1, RequestFate::Delivered);
+    proxy.disconnect_at_request(op, nth, RequestFate::Delivered);
     let recreate = async {
         wait_deleted(other, path).await;
         other.create(path, "new").await.unwrap();
@@ -268,7 +268,7 @@ async fn retried_delete_does_not_remove_recreated_node() {
                 _ => client.delete_in_background(ZPath::new(&path).unwrap()),
             }
         };
-        recreate_after_delete(&proxy, OpCode::DELETE, &other, &path, call).await;
+        recreate_after_delete(&proxy, (OpCode::DELETE, 1), &other, &path, call).await;
         wait_idle(&client, &proxy).await;
         deleted.extend(synced_stat(&other, &path).await.is_none().then_some(how));
     }
@@ -290,15 +290,19 @@ async fn background_delete_is_skipped_if_its_session_has_expired() {
 #[tokio::test]
 async fn retried_removal_does_not_delete_recreated_barrier() {
     let (fixture, client, proxy, other) = setup_proxied_pair("reuse-barrier").await;
-    let barrier = DistributedBarrier::new(&client, &fixture.path).unwrap();
-    client.create(&fixture.path, "").await.unwrap();
-    // With the markers' parent in place, the first transaction is the delete.
-    let markers = format!("{}-commits", fixture.path);
-    client.create(&markers, "").await.unwrap();
-    let remove = barrier.remove();
-    let removed = recreate_after_delete(&proxy, OpCode::MULTI, &other, &fixture.path, remove);
-    removed.await.unwrap();
-    assert!(synced_stat(&other, &fixture.path).await.is_some());
+    for has_marker_parent in [true, false] {
+        let path = format!("{}/{has_marker_parent}", fixture.path);
+        create(&other, &path, "").await;
+        if has_marker_parent {
+            create(&other, format!("{path}-commits"), "").await;
+        }
+        // Otherwise the first transaction creates that parent, and the delete removes it again.
+        let delete = (OpCode::MULTI, if has_marker_parent { 1 } else { 2 });
+        let barrier = DistributedBarrier::new(&client, &path).unwrap();
+        let removed = recreate_after_delete(&proxy, delete, &other, &path, barrier.remove());
+        removed.await.unwrap();
+        assert!(synced_stat(&other, &path).await.is_some());
+    }
 }
 
 #[tokio::test]

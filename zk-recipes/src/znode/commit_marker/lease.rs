@@ -33,6 +33,8 @@ pub(super) struct Lease<'m> {
     marker: Marker,
     /// Whether this call has to create the marker.
     is_new: bool,
+    /// Whether the transaction also deletes the marker and its container. See [`Parent::Sibling`].
+    deletes_container: bool,
     /// Whether an attempt of the transaction has got no reply.
     pub(super) has_lost_attempt: bool,
 }
@@ -45,6 +47,7 @@ impl<'m> Lease<'m> {
             connection: ConnectionMonitor::new(&markers.client.with_session(marker.session)),
             path: path.expect("the name comes from a valid path"),
             is_new: marker.state.version().is_none(),
+            deletes_container: false,
             has_lost_attempt: false,
             marker,
         }
@@ -113,6 +116,11 @@ impl<'m> Lease<'m> {
                     multi.create(&self.path, data).mode(CreateMode::Ephemeral);
                 }
             }
+            // An abort has no token, and keeps the marker.
+            if self.deletes_container && !data.is_empty() {
+                multi.delete(&self.path);
+                multi.delete(&self.markers.parent);
+            }
             multi.commit().await.map(drop).map_err(Error::from)
         };
         self.connection.retry_on_read_only(write).await
@@ -137,6 +145,10 @@ impl<'m> Lease<'m> {
 
     /// Returns what the refusal of a write means to the call.
     fn classify(&self, error: Error) -> Failure {
+        // The container has another marker, so it stays.
+        if self.deletes_container && error.path() == Some(self.markers.parent.as_str()) {
+            return Failure::Retry;
+        }
         let exists = self.marker.state.version().is_some();
         let is_full = !exists && matches!(error.kind(), ErrorKind::TooManyEphemerals { .. });
         if error.path() != Some(self.path.as_str()) && !is_full {
@@ -155,7 +167,7 @@ impl<'m> Lease<'m> {
     pub(super) async fn attach(&mut self) -> Result<(), Failure> {
         if self.marker.state.version().is_none() {
             self.marker.state.begin();
-            let created = self.create().await;
+            let created = self.create_with_container().await;
             self.on_created(created)?;
         }
         Ok(())
@@ -181,16 +193,21 @@ impl<'m> Lease<'m> {
         Ok(self.marker.parent_czxid)
     }
 
-    /// Creates the marker, and its container if that is missing. Returns the marker's czxid.
+    /// Returns the new marker's czxid.
     async fn create(&self) -> Result<Zxid, Error> {
-        let client = self.client();
+        let create = self.client().create(&self.path, "");
+        Ok(create.mode(CreateMode::Ephemeral).send().await?.stat.czxid)
+    }
+
+    /// Like [`create`](Self::create), but also creates a container that is missing.
+    async fn create_with_container(&mut self) -> Result<Zxid, Error> {
+        let client = &self.client().clone();
         let container = self.markers.parent.as_path();
         let parent_kind = self.markers.parent_kind;
         loop {
-            let create = client.create(&self.path, "").mode(CreateMode::Ephemeral);
-            match create.send().await {
+            match self.create().await {
                 Err(error) if error.is_no_node() && parent_kind != Parent::Recipe => {}
-                created => return Ok(created?.stat.czxid),
+                created => return created,
             }
             // One transaction, because the server keeps a container that has never had a child.
             let mut multi = client.multi();
@@ -201,7 +218,10 @@ impl<'m> Lease<'m> {
                 Err(error) if error.is_no_node() && parent_kind == Parent::Container => {
                     create_parents(client, container).await?;
                 }
-                created => return Ok(created?.zxid()),
+                created => {
+                    self.deletes_container = parent_kind == Parent::Sibling;
+                    return Ok(created?.zxid());
+                }
             }
         }
     }
