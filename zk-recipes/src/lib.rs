@@ -181,8 +181,8 @@
 //! whichever is longer.
 //!
 //! Streams, queue consumers and most waits keep their progress when a call is canceled, so a
-//! `select!` loop can call them again on each iteration. Calls that queue for a lock, run a selector
-//! or enter a double barrier withdraw instead, and a barrier's `wait` or an
+//! `select!` loop can call them again on each iteration. Calls that queue for a lock, run a
+//! selector or enter a double barrier withdraw instead, and a barrier's `wait` or an
 //! [`Operation`](operation::Operation) starts over. [Pin](std::pin::pin) such a future outside the
 //! loop, and select on `&mut future`.
 //!

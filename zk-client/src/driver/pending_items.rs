@@ -25,7 +25,7 @@ enum Phase {
 #[derive(Debug, Default)]
 struct Counts {
     pending: usize,
-    /// The items that have failed without the application being told, or since `close` was called.
+    /// The items that have failed without a report to the application, or since `close` was called.
     failed: usize,
 }
 

@@ -35,7 +35,7 @@ impl Worker {
 
     pub(super) fn on_panic(&self, term: FencingToken) {
         self.0.send_if_modified(|state| {
-            // The work of an earlier term says nothing about whoever has taken a guard since.
+            // The work of an earlier term says nothing about a task that has taken a guard since.
             state.has_panicked |= state.term == Some(term);
             state.has_panicked
         });

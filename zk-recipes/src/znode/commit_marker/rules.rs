@@ -8,7 +8,7 @@
 //! until it knows the outcome. Before it reports a refusal, it *aborts* its lost attempts by
 //! writing the marker without the token.
 //!
-//! A marker is used only after its create was answered, so a lost attempt can never bring it back.
+//! A marker is used only after the reply to its create, so a lost attempt cannot bring it back.
 //! The exception is a transaction that creates the marker's parent, which is never sent again.
 
 #[cfg(test)]
