@@ -140,6 +140,8 @@ async fn double_barrier_member_that_times_out_in_outage_may_have_been_counted() 
 #[ignore = "slow: waits for real timeouts"]
 async fn barrier_set_whose_reply_is_lost_in_outage_may_have_been_applied() {
     let fixture = Fixture::start();
+    // Otherwise the first transaction would create this node.
+    fixture.run_ok("create /a-commits");
     let proxy = Proxy::start(fixture.addr);
     proxy.disconnect_at_request(OpCode::MULTI, 1, RequestFate::Delivered);
     let args = words("barrier /a set");
