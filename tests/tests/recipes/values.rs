@@ -149,6 +149,8 @@ async fn fs_r18_concurrent_increments_apply_once_despite_lost_replies() {
     for _ in 0..CLIENTS {
         let (client, proxy) = fixture.proxied(LONG_SESSION).await;
         let counter = atomic_long(&fixture, &client);
+        // A client that loses both the race to create the node and the reply cannot tell why.
+        ok(counter.initialize(0)).await;
         adding.spawn(async move {
             let mut sums = Vec::new();
             for round in 0..ADDS {
