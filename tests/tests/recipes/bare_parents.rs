@@ -8,8 +8,10 @@ use tests::recipe_support::{child_names, create, fails, next_ok, ok, setup};
 use zk_client::Client;
 use zk_recipes::atomic::{DistributedAtomicLong, DistributedAtomicValue};
 use zk_recipes::config::{Configuration, TypedNode};
+use zk_recipes::discovery::ServiceDiscovery;
 use zk_recipes::error::{ConfigurationError, ErrorKind};
 use zk_recipes::format::Format;
+use zk_recipes::nodes::Group;
 use zk_recipes::shared::{SharedCount, SharedValue};
 use zk_recipes::{Guard, InterProcessMutex};
 
@@ -151,4 +153,18 @@ async fn configuration_of_empty_keys_is_initialized_and_notices_its_deletion() {
     );
     assert!(is_deleted, "{error}");
     assert_eq!(config.get(), Some(loaded));
+}
+
+#[tokio::test]
+async fn keeper_is_neither_a_member_nor_a_service() {
+    let (fixture, client) = setup("bare-listed").await;
+    create(&client, &fixture.path, "").await;
+    ok(SharedCount::new(&client, &fixture.path, 1).unwrap().get()).await;
+    assert_eq!(child_names(&client, &fixture.path).await.len(), 1);
+
+    let group = Group::new(&client, &fixture.path).unwrap();
+    assert_eq!(ok(group.members()).await, []);
+    assert_eq!(next_ok(group.changes().next()).await.joined, []);
+    let discovery = ServiceDiscovery::new(&client, &fixture.path).unwrap();
+    assert_eq!(ok(discovery.names()).await, [""; 0]);
 }

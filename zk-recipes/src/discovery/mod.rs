@@ -54,6 +54,7 @@ use crate::cache::snapshot::Snapshot;
 use crate::error::{Error, ErrorKind};
 use crate::operation::Operation;
 use crate::session::with_unlimited_retry;
+use crate::znode::commit_marker::is_commit_marker;
 use crate::znode::{
     child_names, child_path, read_readable_children, validate_child_path, validate_path,
 };
@@ -192,6 +193,7 @@ impl<T> ServiceDiscovery<T> {
             let client = with_unlimited_retry(&self.client);
             let names = child_names(&client, self.path()).await;
             let mut names = names.map_err(|error| Error::from_client(&self.base, error))?;
+            names.retain(|name| !is_commit_marker(name));
             names.sort();
             Ok(names)
         })

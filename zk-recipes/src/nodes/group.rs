@@ -13,6 +13,7 @@ use crate::error::Error;
 use crate::operation::Operation;
 use crate::session::with_unlimited_retry;
 use crate::stream::Changes;
+use crate::znode::commit_marker::is_commit_marker;
 use crate::znode::{read_readable_children, validate_child_path, validate_path};
 
 /// A read-only view of a group's members, such as the live workers of a service.
@@ -111,6 +112,7 @@ impl Group {
             let children = children.map_err(|error| Error::from_client(&self.path, error))?;
             Ok(children
                 .iter()
+                .filter(|(id, _)| !is_commit_marker(id))
                 .map(|(id, node)| Member::new(id, &node.data, &node.stat))
                 .collect())
         })
@@ -132,8 +134,10 @@ impl Group {
     }
 
     fn subscribe(&self) -> Subscriber<Member> {
-        let parse =
-            |node: &CachedNode| Some(Ok(Member::new(node.name(), node.data(), &node.stat())));
+        let parse = |node: &CachedNode| {
+            let is_member = !is_commit_marker(node.name());
+            is_member.then(|| Ok(Member::new(node.name(), node.data(), &node.stat())))
+        };
         ParsedChildren::start(&self.client, self.path.clone(), parse).subscribe()
     }
 }
