@@ -10,12 +10,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use zk_proto::{Acl, CreateMode, ErrorCode, OpCode, SessionId, ZPath, ZPathBuf};
+use zk_proto::{Acl, ErrorCode, OpCode, SessionId, ZPath, ZPathBuf};
 
 use crate::client::Client;
 use crate::error::Error;
 use crate::local_address::local_address;
-use crate::ops::{IntoData, IntoPath, make_path};
+use crate::ops::{IntoData, IntoPath, Parents};
 use crate::retry::{Retry, RetryMode};
 #[cfg(feature = "schema")]
 use crate::schema::SchemaSet;
@@ -313,27 +313,42 @@ impl Client {
     ///
     /// # Cancellation
     ///
-    /// Cancel safe. Any ancestors that were already created may remain as empty containers until
-    /// the server deletes them.
+    /// Cancel safe. The root may or may not be created.
     #[doc(alias("EnsurePath", "createContainers", "ensure_path"))]
     pub async fn ensure_namespace(&self) -> Result<(), Error> {
-        let mut budget = self.retry_budget();
-        let created = make_path(self, "/", CreateMode::Container, None, &mut budget).await;
-        let error = match created {
-            Ok(true) => return Ok(()),
-            // The root is the chroot, which the client never creates.
-            Ok(false) => match self.exists("/").await {
-                Ok(Some(_)) => return Ok(()),
-                Ok(None) => {
-                    let path = Some("/".to_owned());
-                    Error::server(OpCode::CREATE_CONTAINER, path, ErrorCode::NO_NODE)
-                        .with_missing_chroot(self.view().root().to_owned())
-                }
-                Err(error) => error,
-            },
-            Err(error) => self.add_error_hints(error).await,
+        let created = if self.view().root() == self.view().chroot() {
+            self.require_chroot().await
+        } else {
+            self.create_namespace().await
         };
-        Err(error.with_method("ensure_namespace"))
+        created.map_err(|error| error.with_method("ensure_namespace"))
+    }
+
+    async fn require_chroot(&self) -> Result<(), Error> {
+        if self.exists("/").await?.is_some() {
+            return Ok(());
+        }
+        let path = Some("/".to_owned());
+        let error = Error::server(OpCode::CREATE_CONTAINER, path, ErrorCode::NO_NODE);
+        Err(error.with_missing_chroot(self.view().root().to_owned()))
+    }
+
+    async fn create_namespace(&self) -> Result<(), Error> {
+        let base = self.base_view();
+        let budget = self.retry_budget();
+        let parents = Parents::containers(&base, &budget);
+        let root = self.view().root();
+        let parent = match base.view().strip_root(root).rsplit_once('/') {
+            Some(("", _)) | None => "/",
+            Some((parent, _)) => parent,
+        };
+        match parents.write(parent, || parents.create(root)).await {
+            Ok(()) => Ok(()),
+            Err(error) if error.is_node_exists() => Ok(()),
+            // The server checks the CREATE permission before it checks whether the node exists.
+            Err(error) if error.is_no_auth() && self.exists("/").await?.is_some() => Ok(()),
+            Err(error) => Err(self.add_error_hints(error).await),
+        }
     }
 
     /// Returns a view with the same options but without the namespace. Its paths are relative to

@@ -224,17 +224,33 @@ async fn attempt(client: &Client, job: &Job) -> Result<(), Error> {
             let result = run(client.with_view(View::clone(view))).await;
             ignore_pinned_expiry(result, view.pinned_session.is_some())
         }
-        Job::TouchContainer(child) => {
-            let mut multi = client.multi();
-            multi.create(child, "");
-            multi.delete(child);
-            match multi.commit().await.map_err(Error::from) {
-                Err(error) if is_retryable(&error) => Err(error),
-                // The container does not exist, or the caller's create was refused too.
-                _ => Ok(()),
-            }
-        }
+        Job::TouchContainer(ancestors) => match touch_container(client, ancestors).await {
+            Err(error) if is_retryable(&error) => Err(error),
+            // The container is gone, or the caller's create was refused too.
+            _ => Ok(()),
+        },
     }
+}
+
+async fn touch_container(client: &Client, ancestors: &[String]) -> Result<(), Error> {
+    // The creates may have gone through another server, so this one may not have the nodes.
+    commit_noop(client, "/").await?;
+    for path in ancestors.iter().rev() {
+        match client.exists(path).send().await {
+            Ok(None) => continue,
+            Ok(Some(stat)) if stat.cversion != 0 => break,
+            Err(error) if !error.is_no_auth() => return Err(error),
+            _ => {}
+        }
+        let prefix = protected::prefix(protected::random_id());
+        let child = join(path, &format!("{prefix}touch"));
+        let mut multi = client.multi();
+        multi.create(&child, "");
+        multi.delete(&child);
+        multi.commit().await?;
+        break;
+    }
+    Ok(())
 }
 
 /// Deletes the session's ephemeral children of `parent` that have the protection UUID `id`, and

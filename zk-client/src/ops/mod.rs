@@ -54,7 +54,7 @@ pub use watch::{Watch, WatchedExists, WatchedGetChildren, WatchedGetData};
 pub(crate) use self::call::ANY_VERSION;
 pub(crate) use admin::CONFIG_PATH;
 pub(crate) use noop_commit::commit_noop;
-pub(crate) use parents::make_path;
+pub(crate) use parents::{Parents, container_guard};
 
 use crate::client::Client;
 

@@ -16,7 +16,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, coop};
-use zk_client::{Client, CreateMode, ErrorCode, IntoPath};
+use zk_client::{Client, ErrorCode, IntoPath};
 use zk_proto::{ZPath, ZPathBuf};
 
 use super::deserializer::from_tree;
@@ -33,7 +33,7 @@ use crate::operation::{Operation, WriteFlag};
 use crate::session::with_unlimited_retry;
 use crate::stream::Changes;
 use crate::znode::commit_marker::CommitMarkers;
-use crate::znode::{MAX_DATA_BYTES, check_limit, create_if_absent, validate_path};
+use crate::znode::{MAX_DATA_BYTES, check_limit, validate_path, with_parents};
 
 /// The maximum depth of the cached subtree, which matches the JSON nesting limit.
 const MAX_DEPTH: usize = 127;
@@ -537,9 +537,6 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
                 }
                 let ops = plan(&tree, None, &new)?;
                 self.check_loadable(&tree, &ops)?;
-                if tree.root().is_none() {
-                    self.create_parent().await?;
-                }
                 if self.commit(&flag, &tree, ops, &mut conflicts).await? {
                     return Ok(true);
                 }
@@ -590,7 +587,11 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
         };
         let result = if ops.iter().any(Op::is_write) {
             flag.set();
-            self.inner.commit_markers.commit_fenced(czxid, add).await
+            let commit = || self.inner.commit_markers.commit_fenced(czxid, add);
+            match czxid {
+                Some(_) => commit().await,
+                None => with_parents(client, path, commit).await,
+            }
         } else {
             let mut multi = client.multi();
             add(&mut multi);
@@ -602,16 +603,6 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Configuration<T> {
             Err(error) if is_conflict(&error) && conflicts.should_retry(ops) => Ok(false),
             result => result.map_err(|error| Error::from_write(path, error)),
         }
-    }
-
-    async fn create_parent(&self) -> Result<(), Error> {
-        let Some(parent) = self.path().parent().filter(|parent| !parent.is_root()) else {
-            return Ok(());
-        };
-        let create = self.inner.client.create(parent, "");
-        let created = create_if_absent(create.mode(CreateMode::Container)).await;
-        created.map_err(|error| Error::from_client(self.path(), error))?;
-        Ok(())
     }
 }
 

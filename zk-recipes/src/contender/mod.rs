@@ -290,7 +290,11 @@ pub(crate) async fn downgrade(
         let mode = CreateMode::Ephemeral;
         OwnedNode::create(&client, queue.path(), &name, mode, queue.data())
     };
-    let node = connection.retry_on_read_only(create).await?;
+    let node = match connection.retry_on_read_only(create).await {
+        // The parent is gone, and so is the original node.
+        Err(error) if error.is_no_node() => return Err(AttemptError::NodeGone),
+        node => node?,
+    };
     // Check that the original node still exists. Otherwise another client may have acquired the
     // lock before the new node was created.
     match held.verify().await? {
@@ -386,16 +390,11 @@ impl Contender {
         let client = &queue.client;
         let connection = ConnectionMonitor::new(client);
         let data = queue.data();
-        // Pipeline the create and the child listing to save a round trip. Requests are sent in poll
-        // order, so the listing normally includes our node.
-        let create = || {
-            let marker = queue.rules.marker();
-            let mode = CreateMode::EphemeralSequential;
-            OwnedNode::create(client, queue.path(), marker, mode, data.clone())
-        };
+        let marker = queue.rules.marker();
+        let list = || queue.listing();
         let (node, prefetched) =
-            tokio::join!(biased; connection.retry_on_read_only(create), queue.listing());
-        let node = node?.with_departure();
+            OwnedNode::create_and_list(&connection, queue.path(), marker, &data, list).await?;
+        let node = node.with_departure();
         let mut czxids = Czxids::default();
         czxids.insert(node.name(), node.stat().czxid);
         Ok(Self {

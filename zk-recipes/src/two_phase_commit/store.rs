@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use uuid::Uuid;
 use zk_client::__private::ErrorExt as _;
+use zk_client::__private::{CleanupGuard, ClientExt as _};
 use zk_client::{Client, CreateMode, Error as ClientError, Outcome};
 use zk_proto::{ZPath, ZPathBuf};
 
@@ -193,6 +194,7 @@ impl TransactionStore {
             path.len() + data.len() + MAX_REASON_BYTES + OP_OVERHEAD_BYTES
         };
         check_limit(&record_path, nodes.iter().map(size).sum(), MAX_DATA_BYTES)?;
+        let mut empty_inboxes = Vec::new();
         for attempt in 1.. {
             let begin = || async {
                 let mut multi = self.client.multi();
@@ -229,17 +231,26 @@ impl TransactionStore {
                     {
                         return Ok(false);
                     }
-                    self.create_inboxes(participants).await?;
+                    self.create_inboxes(participants, &mut empty_inboxes)
+                        .await?;
                 }
                 None => {}
             }
         }
+        empty_inboxes.into_iter().for_each(CleanupGuard::disarm);
         Ok(true)
     }
 
-    async fn create_inboxes(&self, participants: &[(String, Bytes)]) -> Result<(), Error> {
+    /// Adds a guard to `guards` for each inbox, in case the transaction never begins.
+    async fn create_inboxes(
+        &self,
+        participants: &[(String, Bytes)],
+        guards: &mut Vec<CleanupGuard>,
+    ) -> Result<(), Error> {
         let inboxes = participants.iter().map(|(name, _)| self.inbox_path(name));
         for inbox in inboxes {
+            let path = validate_path(&inbox)?;
+            guards.push(self.client.container_guard(path.as_path()));
             let create = || {
                 let create = self.client.create(&inbox, self.client.default_data());
                 create_if_absent(create.mode(CreateMode::Container))

@@ -41,7 +41,7 @@ pub(crate) struct OwnedNode {
 impl OwnedNode {
     /// Creates `<parent>/_c_<uuid>-<name>`, with a sequence number if `mode` is sequential.
     ///
-    /// Missing parents are created as containers.
+    /// Fails with `NoNode` if `parent` is missing.
     ///
     /// # Cancellation
     ///
@@ -54,7 +54,7 @@ impl OwnedNode {
         data: Bytes,
     ) -> Result<Self, Error> {
         let create = client.create(child_path(parent, name), data).mode(mode);
-        let created = create.with_container_parents().protected().send().await?;
+        let created = create.protected().send().await?;
         Ok(Self {
             client: client.clone(),
             path: created.path,
@@ -63,6 +63,35 @@ impl OwnedNode {
             unanswered_create: None,
             departure: None,
         })
+    }
+
+    /// Creates a sequential node and its missing parents, and runs `list` in the same round trip.
+    ///
+    /// The list normally includes the node, but may predate it if the create was retried.
+    ///
+    /// # Cancellation
+    ///
+    /// Same as [`create`](Self::create).
+    pub(crate) async fn create_and_list<F>(
+        connection: &ConnectionMonitor,
+        parent: ZPath<'_>,
+        name: &str,
+        data: &Bytes,
+        list: impl Fn() -> F + Sync,
+    ) -> Result<(Self, F::Output), Error>
+    where
+        F: Future<Output: Send> + Send,
+    {
+        let client = connection.client();
+        let create = || async {
+            let mode = CreateMode::EphemeralSequential;
+            let create = Self::create(client, parent, name, mode, data.clone());
+            // Requests are sent in poll order.
+            let (node, listing) = tokio::join!(biased; create, list());
+            Ok((node?, listing))
+        };
+        let create = || client.write_in_container(parent, create);
+        connection.retry_on_read_only(create).await
     }
 
     /// Creates the ephemeral node `<parent>/<uuid>`, for recipes whose node names are a plain UUID.

@@ -9,7 +9,7 @@ use super::marker::Marker;
 use super::rules::{Event, Step};
 use super::{CommitMarkers, Parent};
 use crate::session::ConnectionMonitor;
-use crate::znode::create_parents;
+use crate::znode::with_parents;
 
 /// Adds a caller's operations to a transaction.
 pub(super) type Build<'b> = &'b (dyn Fn(&mut Multi<'_>) + Sync);
@@ -204,24 +204,26 @@ impl<'m> Lease<'m> {
         let client = &self.client().clone();
         let container = self.markers.parent.as_path();
         let parent_kind = self.markers.parent_kind;
+        let marker = &self.path.clone();
+        // One transaction, because the server keeps a container that has never had a child.
+        let create_both = || async {
+            let mut multi = client.multi();
+            multi.create(container, "").mode(CreateMode::Container);
+            multi.create(marker, "").mode(CreateMode::Ephemeral);
+            Ok(multi.commit().await?.zxid())
+        };
         loop {
             match self.create().await {
                 Err(error) if error.is_no_node() && parent_kind != Parent::Recipe => {}
                 created => return created,
             }
-            // One transaction, because the server keeps a container that has never had a child.
-            let mut multi = client.multi();
-            multi.create(container, "").mode(CreateMode::Container);
-            multi.create(&self.path, "").mode(CreateMode::Ephemeral);
-            match multi.commit().await.map_err(Error::from) {
-                Err(error) if error.is_node_exists() => {}
-                Err(error) if error.is_no_node() && parent_kind == Parent::Container => {
-                    create_parents(client, container).await?;
-                }
-                created => {
-                    self.deletes_container = parent_kind == Parent::Sibling;
-                    return Ok(created?.zxid());
-                }
+            let created = match parent_kind {
+                Parent::Container => with_parents(client, container, create_both).await,
+                _ => create_both().await,
+            };
+            if !created.as_ref().is_err_and(Error::is_node_exists) {
+                self.deletes_container = parent_kind == Parent::Sibling;
+                return created;
             }
         }
     }
