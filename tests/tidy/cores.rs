@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use super::{assert_no_violations, find_files, product_code, read};
 
 /// The directories and files that make up the sans-I/O cores.
-const CORES: [&str; 8] = [
+const CORES: [&str; 9] = [
     "zk-proto/src",
     "zk-zab/src",
     "zk-client/src/core",
+    "zk-recipes/src/line/rules.rs",
     "zk-recipes/src/znode/commit_marker/rules.rs",
     "zk-server-lite/src/state",
     "zk-server-lite/src/engine",

@@ -242,6 +242,7 @@ pub mod two_phase_commit;
 
 mod contender;
 mod job;
+mod line;
 mod session;
 mod sync;
 mod telemetry;

@@ -106,7 +106,13 @@ async fn run_job(mut pending: PendingJob, client: WeakClient) {
             return;
         };
         let bare = strong.bare_view();
-        let attempt = attempt(&bare, job);
+        let on_submitted = async {
+            // The other jobs that have a ticket must first search for their node.
+            if let (Job::Delete { .. }, Some(ticket)) = (job, &pending.ticket) {
+                ticket.on_submitted();
+            }
+        };
+        let attempt = async { tokio::join!(biased; attempt(&bare, job), on_submitted).0 };
         let result = match job {
             // Do not use a timeout here. Deleting a large subtree can take arbitrarily long, so
             // every attempt could time out.

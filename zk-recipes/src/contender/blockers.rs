@@ -28,6 +28,17 @@ pub(super) struct BlockerWatches {
     pub(super) second: Option<WatchedNode>,
 }
 
+/// The result of watching a waiter's [`Blockers`].
+#[derive(Debug)]
+pub(super) enum Watched {
+    /// The waiter can wait for an event.
+    All,
+    /// The children must be listed again.
+    Changed,
+    /// The predecessor has been deleted, and the waiter's node has not.
+    PredecessorGone,
+}
+
 /// The errors of the reads that were to set [`BlockerWatches`].
 #[derive(Debug, Default)]
 pub(super) struct ReadErrors {

@@ -1,45 +1,45 @@
-//! Waiting in memory for a [`LocalTurn`], so that the wait ends as it would on the server.
+//! Waiting in a lock's [line](crate::line), so that the wait ends as it would on the server.
+//!
+//! Every waiter on the server lists all the others, so a long queue there stops granting. Only the
+//! first call of a line therefore has a node, and keeps its turn for as long as that node.
 
 use crate::contender::wait_queue::WaitQueue;
-use crate::guard::local_turn::LocalTurn;
+use crate::line::{SharedLine, Turn};
 use crate::session::{AttemptError, ConnectionMonitor, WaitTimeout};
 
 impl WaitQueue {
     /// Waits until the caller may create a node. Returns `None` if `give_up` completes first.
     ///
-    /// `give_up` is polled only if the caller has to wait. It starts the timer of `timeout`, which
-    /// will also end the wait on the server.
+    /// `give_up` is polled only if the caller has to wait for another call.
     ///
     /// # Cancellation
     ///
     /// Cancel safe if `give_up` is.
-    pub(crate) async fn wait_local_turn<E: From<AttemptError>>(
+    pub(crate) async fn wait_in_line<E: From<AttemptError>>(
         &self,
-        timeout: &WaitTimeout,
         give_up: impl Future<Output = Result<(), E>>,
-    ) -> Result<Option<LocalTurn>, E> {
-        let marker = self.rules.marker();
-        let mut turn = LocalTurn::new(&self.client, self.path(), marker, self.is_keyed);
-        if turn.try_enter() {
+    ) -> Result<Option<Turn>, E> {
+        let turn = SharedLine::of_lock(&self.client, self.path(), self.rules.marker()).join();
+        if turn.is_first() {
+            self.follow_deletes().await;
             return Ok(Some(turn));
         }
         let wait = async {
             tokio::select! {
                 biased;
-                () = enter_in_time(&mut turn, timeout) => {}
-                gave_up = give_up => return gave_up.map(|()| None),
+                () = turn.wait_first() => {}
+                gave_up = give_up => return gave_up.map(|()| false),
             }
-            // The last task may have left its node to the background worker.
-            self.flush_deletes().await;
-            turn.admit_others();
-            Ok(Some(turn))
+            self.follow_deletes().await;
+            Ok(true)
         };
-        tokio::select! {
+        let is_first = tokio::select! {
             biased;
-            // This comes first, because the same event frees the turns of the tasks ahead.
-            error = self.session_failure() => Err(error.into()),
-            turn = wait => turn,
-        }
+            // This comes first, because the same event ends the turns of the calls ahead.
+            error = self.session_failure() => return Err(error.into()),
+            is_first = wait => is_first?,
+        };
+        Ok(is_first.then_some(turn))
     }
 
     /// Waits until `timeout` has expired and the server has replied since.
@@ -65,16 +65,5 @@ impl WaitQueue {
         }
         connection.wait_final().await;
         AttemptError::Closed
-    }
-}
-
-/// Waits for a turn. Under overload, a task whose time is nearly up goes to the back once.
-///
-/// The first task in memory is then always about to time out. It would leave the server's queue
-/// before it reached the front, and so would those of other clients, so no one would get the lock.
-async fn enter_in_time(turn: &mut LocalTurn, timeout: &WaitTimeout) {
-    turn.enter().await;
-    if turn.is_overloaded() && timeout.is_nearly_expired() {
-        turn.enter().await;
     }
 }

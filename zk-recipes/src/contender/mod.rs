@@ -10,6 +10,7 @@
 //! | [`wait_queue`] | Listing the contenders | |
 //! | [`local_wait`] | Waiting in memory, before a lock's contender joins the queue | |
 //! | [`blockers`] | Watching the nodes ahead | |
+//! | [`readable_acl`] | Knowing that a contender can read its own node | |
 //! | [`order`] | The names and the order of their nodes | yes |
 //! | [`kind`] | Recognizing a recipe by those names | yes |
 //! | [`participant`] | The public description of a contender | yes |
@@ -32,8 +33,8 @@
 //!   node that does not exist.
 //! * A contender acquires the lock only after listing the children in the session that owns its
 //!   node. The list must show either that its node is first, or that exactly one node is ahead of
-//!   it. In the second case, the deletion of that node must then be reported on the same
-//!   connection. (If the same transaction also deleted the contender's node, the next watch event
+//!   it. In the second case, an event or a read on the same connection must then show that node's
+//!   deletion. (If the same transaction also deleted the contender's node, the next watch event
 //!   reports the lock as lost.)
 //! * A contender stops waiting when its session ends, even if no server responds.
 
@@ -42,18 +43,17 @@ pub(crate) mod kind;
 mod local_wait;
 pub(crate) mod order;
 pub(crate) mod participant;
+mod readable_acl;
 pub(crate) mod wait_queue;
 
-use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, OptionFuture};
 use zk_client::{CreateMode, EventKind};
 use zk_proto::{SessionId, ZPath};
 
-use crate::contender::blockers::{BlockerWatches, Blockers};
+use crate::contender::blockers::{BlockerWatches, Blockers, Watched};
 use crate::contender::kind::conflict;
 use crate::contender::order::{Czxids, Turn};
 use crate::contender::wait_queue::{Listing, WaitQueue};
@@ -63,7 +63,6 @@ use crate::guard::hold::Hold;
 use crate::guard::hold_task::LastRead;
 use crate::guard::revocations::VersionedData;
 use crate::session::{AttemptError, ConnectionMonitor, WaitTimeout};
-use crate::znode::departure::Departure;
 use crate::znode::is_unreadable;
 use crate::znode::owned_node::{OwnedNode, is_same_node};
 
@@ -323,9 +322,6 @@ pub(crate) async fn acquire(
     queue: &Arc<WaitQueue>,
     timeout: &WaitTimeout,
 ) -> Result<Option<Hold>, AttemptError> {
-    if !timeout.is_unlimited() {
-        queue.flush_deletes().await;
-    }
     let mut acquisition = Acquisition::new(queue);
     let hold = loop {
         match acquisition.acquire_once(timeout).await {
@@ -394,7 +390,6 @@ impl Contender {
         let list = || queue.listing();
         let (node, prefetched) =
             OwnedNode::create_and_list(&connection, queue.path(), marker, &data, list).await?;
-        let node = node.with_departure();
         let mut czxids = Czxids::default();
         czxids.insert(node.name(), node.stat().czxid);
         Ok(Self {
@@ -625,11 +620,11 @@ impl Contender {
     /// That is safe only if everything that the read would prove is already known:
     ///
     /// * The node exists and is ours. The list that was pipelined with the create shows this.
-    /// * The ACL lets us read it. An earlier contender's read of its own node shows this.
+    /// * The ACL lets us read it. The client's last read of its own node, with that ACL, shows this.
     ///
     /// A later deletion fails the background read as quickly as it would trigger the watch.
     fn can_defer_own_read(&self) -> bool {
-        self.is_new && self.queue.can_read_own_nodes.load(Ordering::Relaxed)
+        self.is_new && self.queue.can_read_own_nodes()
     }
 
     /// Returns the error to report when our node is missing or was replaced.
@@ -658,7 +653,7 @@ impl Contender {
             return Err(self.node_gone_error());
         }
         self.last_read = LastRead::new(node, watch);
-        self.queue.can_read_own_nodes.store(true, Ordering::Relaxed);
+        self.queue.on_own_node_read();
         Ok(())
     }
 
@@ -666,19 +661,14 @@ impl Contender {
     /// be first.
     async fn wait_for_predecessor(
         &mut self,
-        mut blockers: Blockers,
+        blockers: Blockers,
         watches: &mut BlockerWatches,
     ) -> Result<bool, AttemptError> {
-        let name = blockers.predecessor.name().unwrap_or_default();
-        let departure = Departure::of(&self.queue.client, name);
-        if departure.is_some() {
-            // A predecessor in our own session is always followed by a listing.
-            blockers.second = None;
+        match self.watch_blockers(&blockers, watches).await? {
+            Watched::All => {}
+            Watched::Changed => return Ok(false),
+            Watched::PredecessorGone => return Ok(self.is_first_without_predecessor()),
         }
-        if !self.watch_blockers(&blockers, watches).await? {
-            return Ok(false);
-        }
-        let mut departure = pin!(OptionFuture::from(departure));
         let predecessor = watches.predecessor.as_mut();
         let predecessor = predecessor.expect("`watch_blockers` has set the watch");
         loop {
@@ -694,17 +684,18 @@ impl Contender {
                     }
                 }
                 event = &mut predecessor.watch => {
-                    let owner = predecessor.stat.ephemeral_owner;
+                    // The deletion of a predecessor in our session may be the first event of a
+                    // session expiry that also deletes our node.
+                    let is_foreign = predecessor.stat.ephemeral_owner != self.node.session();
                     watches.predecessor = None;
                     let is_deleted = self.connection.check_event(event)?.kind == EventKind::Deleted;
-                    return Ok(is_deleted && self.is_first_without_predecessor(owner));
+                    return Ok(is_deleted && is_foreign && self.is_first_without_predecessor());
                 }
                 Some(event) = OptionFuture::from(second) => {
                     watches.second = None;
                     self.connection.check_event(event)?;
                     return Ok(false);
                 }
-                Some(()) = &mut departure => return Ok(false),
             }
             // Our node's data changed, which means that another client requested revocation before
             // we acquired the lock. Record the data and set the watch again.
@@ -712,17 +703,19 @@ impl Contender {
         }
     }
 
-    /// Watches `blockers` and our own node. Returns `false` if the children must be listed again.
+    /// Watches `blockers` and our own node.
     async fn watch_blockers(
         &mut self,
         blockers: &Blockers,
         watches: &mut BlockerWatches,
-    ) -> Result<bool, AttemptError> {
+    ) -> Result<Watched, AttemptError> {
         let queue = Arc::clone(&self.queue);
         let update = watches.update(&queue.client, blockers);
-        // Pipeline the reads. The watch on our node is set before the wait starts.
-        let errors = if self.last_read.watch.is_none() {
-            let (own, errors) = tokio::join!(biased; self.watch_own_node(), update);
+        // Pipeline the reads. Our node is read last, which shows that it has outlived a predecessor
+        // that is already gone, whichever session that was in.
+        let reads_own_node = self.last_read.watch.is_none();
+        let errors = if reads_own_node {
+            let (errors, own) = tokio::join!(biased; update, self.watch_own_node());
             own?;
             errors
         } else {
@@ -732,11 +725,14 @@ impl Contender {
         match errors.predecessor {
             None => {}
             // The node was deleted after the children were listed, so no watch was set.
-            Some(error) if error.is_no_node() => return Ok(false),
+            Some(error) if error.is_no_node() && reads_own_node && queue.looks_ahead() => {
+                return Ok(Watched::PredecessorGone);
+            }
+            Some(error) if error.is_no_node() => return Ok(Watched::Changed),
             // The predecessor cannot be watched, but its deletion shows in the list of children.
             Some(error) if is_unreadable(&error) => {
                 queue.wait_until_any_gone(&[name, self.node.name()]).await?;
-                return Ok(false);
+                return Ok(Watched::Changed);
             }
             Some(error) => return Err(error.into()),
         }
@@ -747,25 +743,20 @@ impl Contender {
             // The predecessor was deleted and re-created manually, so it is now behind us and may
             // be waiting for us.
             self.czxids.insert(name, predecessor.stat.czxid);
-            return Ok(false);
+            return Ok(Watched::Changed);
         }
         match errors.second {
-            None => Ok(true),
-            Some(error) if error.is_no_node() => Ok(false),
+            None => Ok(Watched::All),
+            Some(error) if error.is_no_node() => Ok(Watched::Changed),
             // Without this watch, the handoff just takes another listing.
-            Some(error) if is_unreadable(&error) => Ok(true),
+            Some(error) if is_unreadable(&error) => Ok(Watched::All),
             Some(error) => Err(error.into()),
         }
     }
 
     /// Returns whether the deletion of the predecessor proves that our node is first, so that the
     /// children need not be listed again.
-    fn is_first_without_predecessor(&self, predecessor_session: SessionId) -> bool {
-        // If the predecessor was in our session, its deletion may be the first event of a session
-        // expiry that also deletes our node.
-        if predecessor_session == self.session() {
-            return false;
-        }
+    fn is_first_without_predecessor(&self) -> bool {
         // No other node was ahead of our node, and none can have been inserted since.
         let was_only_node_ahead = self.position == 1 && self.queue.rules.is_append_only();
         // The list and the deletion must have arrived on the same connection.

@@ -15,9 +15,9 @@ use super::fencing_token::FencingToken;
 use super::hold_log::{HoldLog, Subject};
 use super::hold_task::{HoldTask, LastRead, Shared};
 use super::hold_watcher::HoldWatcher;
-use super::local_turn::LocalTurn;
 use super::state::{HoldEvent, LockState};
 use crate::error::LossReason;
+use crate::line::Turn;
 use crate::session::{AttemptError, ConnectionMonitor};
 use crate::sync::Mutex;
 use crate::telemetry::LockInfo;
@@ -58,7 +58,7 @@ impl Hold {
             state: watch::Sender::new(LockState::Held),
             data: watch::Sender::new(last_read.data.unwrap_or_default()),
             activity: Mutex::new(None),
-            local_turn: Mutex::new(None),
+            turn: Mutex::new(None),
         });
         let task = HoldTask::new(Arc::clone(&shared), connection.clone(), last_read.watch);
         let watcher = HoldWatcher {
@@ -122,10 +122,17 @@ impl Hold {
 
     /// Keeps `turn` until the lock is released or lost. A lost guard that has not been dropped then
     /// blocks this client's waiters no more than it blocks other clients.
-    pub(crate) fn keep_until_ended(&self, turn: LocalTurn) {
-        let mut local_turn = self.shared.local_turn.lock();
+    pub(crate) fn keep_until_ended(&self, turn: Turn) {
+        let mut kept = self.shared.turn.lock();
         if !self.shared.state.borrow().is_final() {
-            *local_turn = Some(turn);
+            *kept = Some(turn);
+        }
+    }
+
+    /// Tells the line that the holder has dropped its work unfinished.
+    pub(super) fn on_work_abandoned(&self) {
+        if let Some(turn) = &mut *self.shared.turn.lock() {
+            turn.on_work_abandoned();
         }
     }
 
@@ -226,7 +233,7 @@ impl Hold {
         // flight.
         self.mark_released();
         // The next task's create then follows the delete in the same round trip.
-        let on_sent = || self.shared.end_local_turn();
+        let on_sent = || self.shared.end_turn();
         let connection = &self.watcher.connection;
         let deleted = self.node.delete_and_then(connection, on_sent).await;
         if matches!(deleted, Err(AttemptError::NodeGone)) {
@@ -253,8 +260,8 @@ impl Drop for Hold {
         if self.mark_released() == LockState::Lost(LossReason::NodeDeleted) {
             self.node.mark_gone();
         }
-        // The next task waits for this delete, so it must be queued first.
+        // The next task's create follows this delete, so it must be queued first.
         self.node.delete_in_background();
-        self.shared.end_local_turn();
+        self.shared.end_turn();
     }
 }

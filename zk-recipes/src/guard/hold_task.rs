@@ -16,9 +16,9 @@ use zk_client::{Client, Error, ErrorKind, EventKind, NodeData, OneshotWatch, Quo
 use zk_proto::{ErrorCode, Stat, ZPathBuf};
 
 use super::hold_log::HoldLog;
-use super::local_turn::LocalTurn;
 use super::revocations::VersionedData;
 use super::state::{HoldEvent, LockState};
+use crate::line::Turn;
 use crate::session::{ConnectionMonitor, ConnectionState};
 use crate::sync::Mutex;
 use crate::telemetry::Activity;
@@ -39,8 +39,8 @@ pub(super) struct Shared {
     pub(super) data: watch::Sender<VersionedData>,
     /// Set for a lock or lease, until the state is final.
     pub(super) activity: Mutex<Option<Activity>>,
-    /// Set for an exclusive lock, until it is lost or its node is being deleted.
-    pub(super) local_turn: Mutex<Option<LocalTurn>>,
+    /// Set for an exclusive lock or a lease, until it is lost or its node is being deleted.
+    pub(super) turn: Mutex<Option<Turn>>,
 }
 
 impl Shared {
@@ -65,7 +65,7 @@ impl Shared {
         });
         if let LockState::Lost(loss) = next {
             self.log.on_lost(loss);
-            self.end_local_turn();
+            self.end_turn();
         }
         if let Some(activity) = self.activity.lock().take_if(|_| next.is_final()) {
             activity.finish(if next == LockState::Released {
@@ -78,8 +78,9 @@ impl Shared {
     }
 
     /// Lets the client's next task join the lock's queue.
-    pub(super) fn end_local_turn(&self) {
-        *self.local_turn.lock() = None;
+    pub(super) fn end_turn(&self) {
+        let turn = self.turn.lock().take();
+        drop(turn);
     }
 
     /// Records that the node is gone.

@@ -11,7 +11,6 @@
 // | `fencing_token` | The token of an acquisition |
 // | `state` | A hold's states, and when its work must stop; performs no I/O |
 // | `revocations` | Requests to release a lock |
-// | `local_turn` | Queueing the tasks of one client for a lock |
 // | `hold_log` | Logging each loss once |
 // | `hold_watcher`, `hold_task`, `hold` | Observing, monitoring and owning one node |
 // | `hold_set` | Waiting for the state and the deadline of several nodes |
@@ -31,7 +30,6 @@ mod hold_set;
 pub(crate) mod hold_task;
 mod hold_watcher;
 pub(crate) mod level;
-pub(crate) mod local_turn;
 pub(crate) mod location;
 mod ownership;
 pub(crate) mod reentrancy;

@@ -1,8 +1,6 @@
 //! [`KeyedMutex`], a family of mutexes with one lock per key.
 
 use std::fmt::{self, Write as _};
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use zk_client::{Client, IntoPath};
 use zk_proto::{ZPath, ZPathBuf};
@@ -41,24 +39,17 @@ pub(crate) const MAX_KEY_BYTES: usize = 256;
 /// byte becomes `%XX`, in uppercase hexadecimal, and the empty key becomes `%`. Different keys
 /// therefore never share a lock, and keys may come from untrusted input.
 ///
-/// # Busy keys
-///
-/// The tasks of one client wait for a key locally, in FIFO order, so the client has one node in the
-/// key's queue at a time. Each grant gets a new node, so other clients take turns with this one.
-/// See [Many waiters](InterProcessMutex#many-waiters) for the effects.
-///
 /// # Idle keys
 ///
 /// An idle key uses no memory. Its node is a container, which the server deletes in its periodic
 /// check. By default, Apache ZooKeeper checks once a minute and deletes up to 10,000 containers per
 /// minute, so hash keys into buckets if you use new ones faster than that. The check skips a
-/// container that never had a child, which can remain if the client fails between creating the
-/// key's node and joining its queue.
+/// container that never had a child, which can remain if the connection is lost between creating
+/// the key's node and joining its queue.
 #[derive(Clone)]
 pub struct KeyedMutex {
     path: ZPathBuf,
     template: MutexBuilder,
-    can_read_own_nodes: Arc<AtomicBool>,
 }
 
 impl MutexBuilder {
@@ -71,7 +62,6 @@ impl MutexBuilder {
         Ok(KeyedMutex {
             path: self.clone().build()?.path().to_owned(),
             template: self,
-            can_read_own_nodes: Arc::default(),
         })
     }
 }
@@ -105,7 +95,6 @@ impl KeyedMutex {
         let path = path.expect("an escaped key is a valid node name");
         let mut queue = self.template.queue(path.as_str())?;
         queue.is_keyed = true;
-        queue.can_read_own_nodes = Arc::clone(&self.can_read_own_nodes);
         let lock = QueueLock::new(queue, LockKind::Mutex);
         Ok(InterProcessMutex { lock })
     }

@@ -13,7 +13,7 @@
 //!   only for other nested acquisitions, and then shares that guard's node. A reader inside the
 //!   write lock normally gets [a separate node](QueueLock::downgrade) instead.
 //! * Otherwise it creates a node in the queue and waits for the contenders ahead. An exclusive
-//!   lock first waits for its [local turn](crate::guard::local_turn).
+//!   lock first waits for its turn in the client's [line](crate::line).
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -188,16 +188,19 @@ impl QueueLock {
         // and a task that waits in memory allocates only the first.
         let wait = Box::pin(async {
             if self.lock.kind == LockKind::Read {
+                if !timeout.is_unlimited() {
+                    self.queue.flush_deletes().await;
+                }
                 return Box::pin(join_queue()).await;
             }
             let timed_out = self.queue.wait_timed_out(timeout);
-            let Some(turn) = self.queue.wait_local_turn(timeout, timed_out).await? else {
+            let Some(mut turn) = self.queue.wait_in_line(timed_out).await? else {
                 return Ok(None);
             };
             let hold = Box::pin(join_queue()).await?;
-            match &hold {
-                Some(hold) => hold.keep_until_ended(turn),
-                None => turn.time_out(),
+            if let Some(hold) = &hold {
+                turn.on_served();
+                hold.keep_until_ended(turn);
             }
             Ok(hold)
         });

@@ -511,14 +511,6 @@ impl WaitTimeout {
             .is_some_and(|deadline| deadline <= Instant::now())
     }
 
-    /// Returns `true` if the timer is running, and at most a tenth of the timeout is left.
-    pub(crate) fn is_nearly_expired(&self) -> bool {
-        let (Some(duration), Some(Some(deadline))) = (self.duration, self.deadline.get()) else {
-            return false;
-        };
-        deadline.saturating_duration_since(Instant::now()) <= duration / 10
-    }
-
     /// Waits until the deadline, starting the timer if it is not already running.
     ///
     /// # Cancellation

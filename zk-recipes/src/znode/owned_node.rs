@@ -9,7 +9,6 @@ use zk_client::__private::protected::random_id;
 use zk_client::{Client, Error};
 use zk_proto::{CreateMode, SessionId, Stat, ZPath, ZPathBuf};
 
-use super::departure::Departure;
 use super::late_node::delete_late_node_if_lost;
 use super::{ANY_VERSION, child_path};
 use crate::session::{AttemptError, ConnectionMonitor, ConnectionState};
@@ -35,7 +34,6 @@ pub(crate) struct OwnedNode {
     /// The client's loss count from before a create of this path that got no reply. It may commit
     /// even after the node has been deleted.
     unanswered_create: Option<u64>,
-    departure: Option<Departure>,
 }
 
 impl OwnedNode {
@@ -61,7 +59,6 @@ impl OwnedNode {
             stat: created.stat,
             gone: AtomicBool::new(false),
             unanswered_create: None,
-            departure: None,
         })
     }
 
@@ -107,7 +104,6 @@ impl OwnedNode {
             stat: Stat::default(),
             gone: AtomicBool::new(false),
             unanswered_create: Some(client.loss_count()),
-            departure: None,
         };
         let create = || {
             let create = client.create(node.path(), client.default_data());
@@ -141,14 +137,7 @@ impl OwnedNode {
             stat,
             gone: AtomicBool::new(true),
             unanswered_create: None,
-            departure: None,
         }
-    }
-
-    /// Makes [`delete`](Self::delete) announce the node's [`Departure`].
-    pub(crate) fn with_departure(mut self) -> Self {
-        self.departure = Some(Departure::register(&self.client, self.name()));
-        self
     }
 
     pub(crate) fn path(&self) -> ZPath<'_> {
@@ -210,14 +199,8 @@ impl OwnedNode {
         connection: &ConnectionMonitor,
         on_sent: impl FnOnce(),
     ) -> Result<(), AttemptError> {
-        let announce = async {
-            if let Some(departure) = &self.departure {
-                departure.announce();
-            }
-            on_sent();
-        };
         let delete = self.delete_version(connection, ANY_VERSION);
-        let (deleted, ()) = tokio::join!(biased; delete, announce);
+        let (deleted, ()) = tokio::join!(biased; delete, async { on_sent() });
         deleted
     }
 

@@ -1,0 +1,197 @@
+//! The line's rules by example, and their guarantees for any sequence of events.
+
+use std::collections::BTreeSet;
+
+use proptest::prelude::*;
+use proptest::sample::Index;
+
+use super::*;
+
+/// How many calls a place can bring to the front.
+const TURNS_PER_PLACE: usize = 4;
+
+fn line_of<const N: usize>() -> (Line, [CallId; N]) {
+    let mut line = Line::default();
+    let calls = std::array::from_fn(|_| line.join());
+    (line, calls)
+}
+
+fn order(line: &Line) -> Vec<CallId> {
+    line.places.values().map(|place| place.call).collect()
+}
+
+#[test]
+fn call_that_gives_up_is_replaced_by_the_last() {
+    let (mut line, [a, b, c, d, e]) = line_of();
+    line.give_up(b);
+    assert_eq!(order(&line), [a, e, c, d]);
+    line.give_up(e);
+    assert_eq!(order(&line), [a, d, c]);
+    line.give_up(c);
+    assert_eq!(order(&line), [a, d]);
+}
+
+#[test]
+fn first_is_replaced_only_once() {
+    let (mut line, [a, b, c, d]) = line_of();
+    line.give_up(a);
+    assert_eq!(order(&line), [d, b, c]);
+    line.give_up(d);
+    assert_eq!(order(&line), [b, c]);
+}
+
+#[test]
+fn promoted_call_and_its_replacement_promote_no_other() {
+    let (mut line, [a, b, c, d]) = line_of();
+    assert!(line.may_first_promote());
+    line.promote_last();
+    assert_eq!(order(&line), [a, d, b, c]);
+    line.finish(a);
+    assert!(!line.may_first_promote());
+    line.give_up(d);
+    assert_eq!(order(&line), [c, b]);
+    assert!(!line.may_first_promote());
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Event {
+    Join,
+    GiveUp(Index),
+    FirstGivesUp,
+    FirstIsServed,
+    /// The work of a served call is canceled. That of a semaphore may have left long ago.
+    Cancel,
+}
+
+fn events() -> impl Strategy<Value = Vec<Event>> {
+    let event = prop_oneof![
+        4 => Just(Event::Join),
+        1 => any::<Index>().prop_map(Event::GiveUp),
+        2 => Just(Event::FirstGivesUp),
+        1 => Just(Event::FirstIsServed),
+        2 => Just(Event::Cancel),
+    ];
+    prop::collection::vec(event, 0..400)
+}
+
+/// A line, and what its callers know.
+#[derive(Default)]
+struct Model {
+    line: Line,
+    calls: BTreeSet<CallId>,
+    /// The served calls that may still promote another.
+    promoters: usize,
+}
+
+impl Model {
+    fn join(&mut self) -> CallId {
+        let call = self.line.join();
+        assert!(self.calls.insert(call));
+        call
+    }
+
+    /// Applies `event`, unless it would remove `patient`.
+    fn apply(&mut self, event: Event, patient: Option<CallId>) {
+        let calls = order(&self.line);
+        let leaver = match event {
+            Event::Join => {
+                self.join();
+                None
+            }
+            Event::Cancel if self.promoters > 0 => {
+                self.promoters -= 1;
+                self.line.promote_last();
+                None
+            }
+            Event::GiveUp(index) if !calls.is_empty() => Some(*index.get(&calls)),
+            Event::FirstGivesUp | Event::FirstIsServed => self.line.first(),
+            Event::Cancel | Event::GiveUp(_) => None,
+        };
+        let leaver = leaver.filter(|call| Some(*call) != patient);
+        if let Some(call) = leaver {
+            self.calls.remove(&call);
+            if let Event::FirstIsServed = event {
+                self.promoters += usize::from(self.line.may_first_promote());
+                self.line.finish(call);
+            } else {
+                self.line.give_up(call);
+            }
+        }
+        // The first call may have a node on the server, so it keeps its turn until it leaves.
+        if let Some(&first) = calls.first().filter(|first| Some(**first) != leaver) {
+            assert_eq!(self.line.first(), Some(first));
+        }
+    }
+
+    /// Returns a model after `events` with one more call, and how many turns may precede that.
+    fn with_patient_call(events: Vec<Event>) -> (Self, CallId, usize) {
+        let mut model = Self::default();
+        for event in events {
+            model.apply(event, None);
+        }
+        let max_turns = TURNS_PER_PLACE * (model.calls.len() + model.promoters);
+        let patient = model.join();
+        (model, patient, max_turns)
+    }
+}
+
+proptest! {
+    #[test]
+    fn each_call_has_one_place(events in events()) {
+        let mut model = Model::default();
+        for event in events {
+            model.apply(event, None);
+            let line = &model.line;
+            prop_assert!(line.ranks.keys().eq(&model.calls));
+            prop_assert_eq!(line.places.len(), model.calls.len());
+            for (rank, place) in &line.places {
+                prop_assert_eq!(line.ranks.get(&place.call), Some(rank));
+            }
+        }
+    }
+
+    #[test]
+    fn call_is_overtaken_a_bounded_number_of_times(
+        before in events().prop_map(|events| events.into_iter().take(8).collect()),
+        after in events(),
+    ) {
+        let (mut model, patient, max_turns) = Model::with_patient_call(before);
+        let mut turns = BTreeSet::new();
+        for event in after {
+            turns.extend(model.line.first().filter(|first| *first != patient));
+            model.apply(event, Some(patient));
+        }
+        prop_assert!(turns.len() <= max_turns, "{} of {max_turns}", turns.len());
+    }
+
+    /// Each other call gives up at the front, or is canceled during its work, and more arrive.
+    #[test]
+    fn patient_call_reaches_the_front_if_all_others_keep_giving_up(
+        before in events(),
+        is_served in prop::collection::vec(any::<bool>(), 1..5),
+    ) {
+        let (mut model, patient, max_turns) = Model::with_patient_call(before);
+        for &is_served in is_served.iter().cycle().take(max_turns) {
+            let end = if is_served { Event::FirstIsServed } else { Event::FirstGivesUp };
+            for event in [Event::Join, Event::Join, end, Event::Cancel] {
+                model.apply(event, Some(patient));
+            }
+            if model.line.first() == Some(patient) {
+                break;
+            }
+        }
+        prop_assert_eq!(model.line.first(), Some(patient));
+    }
+
+    #[test]
+    fn empty_line_is_as_new(events in events()) {
+        let mut model = Model::default();
+        for event in events {
+            model.apply(event, None);
+        }
+        while model.line.first().is_some() {
+            model.apply(Event::FirstGivesUp, None);
+        }
+        prop_assert_eq!(format!("{:?}", model.line), format!("{:?}", Line::default()));
+    }
+}
