@@ -12,8 +12,8 @@ use std::time::Duration;
 use testkit::log::{Level, LogCapture};
 use testkit::metrics::MetricsCapture;
 use testkit::wait::{wait_until, with_timeout};
-use tests::recipe::spawn_queued;
 use tests::recipe_support::jobs::now;
+use tests::recipe_support::locks::spawn_acquire;
 use tests::server::TestServer;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::mpsc::error::SendError;
@@ -367,7 +367,7 @@ async fn start_recipes(client: &Client, base: &str) -> Box<dyn Any> {
         keyed.key("a").unwrap().acquire().await.unwrap(),
         semaphore.acquire().await.unwrap(),
     ];
-    let waiter = spawn_queued(&mutex).await;
+    let waiter = spawn_acquire(&mutex);
 
     let leader = LeaderLatch::start(client, path("leader")).unwrap();
     drop(leader.leadership().await.unwrap());

@@ -46,8 +46,9 @@ fn wait_for_contenders(mutex: &InterProcessMutex, count: usize) {
 
 #[test]
 fn lock_is_released_with_the_last_guard_of_its_thread() {
-    let (_server, client) = start();
+    let (server, client) = start();
     let mutex = new_mutex(&client);
+    let other = new_mutex(&connect(&server, LONG_SESSION));
     let outer = mutex.acquire().unwrap();
     let inner = mutex.clone().try_acquire().unwrap();
     let token = outer.fencing_token();
@@ -56,7 +57,8 @@ fn lock_is_released_with_the_last_guard_of_its_thread() {
     thread::scope(|scope| {
         let waiter = scope.spawn(|| {
             assert!(!mutex.is_owned_by_current_thread());
-            mutex.acquire().unwrap().fencing_token()
+            assert!(mutex.try_acquire().unwrap_err().is_timed_out());
+            other.acquire().unwrap().fencing_token()
         });
         wait_for_contenders(&mutex, 2);
         outer.release().unwrap();
@@ -177,18 +179,24 @@ fn close_keeps_the_lock_until_its_guard_is_dropped() {
         error.is_in_doubt() && error.to_string().contains("this step"),
         "{error}"
     );
+    let busy = InterProcessMutex::new(&connect(&server, LONG_SESSION), "/busy").unwrap();
+    let _rival = busy.acquire().unwrap();
+    let busy = InterProcessMutex::new(&client, "/busy").unwrap();
     thread::scope(|scope| {
-        let waiter = scope.spawn(|| mutex.acquire().map(drop));
-        wait_for_contenders(&mutex, 2);
+        // The first waits in memory, and the second on the server.
+        let waiters = [&mutex, &busy].map(|mutex| scope.spawn(|| mutex.acquire().map(drop)));
+        wait_for_contenders(&busy, 2);
         let mut watch = client.watch("/other").send().unwrap();
         client.close().unwrap();
         assert!(guard.ensure_safe_for(Duration::ZERO).unwrap_err().is_lost());
-        assert!(waiter.join().unwrap().unwrap_err().is_closed());
+        for waiter in waiters {
+            assert!(waiter.join().unwrap().unwrap_err().is_closed());
+        }
         assert_eq!(watch.recv().unwrap().kind, zk_client::EventKind::Closed);
     });
     assert!(other.try_acquire().unwrap_err().is_timed_out());
     // The thread that would send the deferred close request stops at the same time.
-    drop((guard, mutex, client));
+    drop((guard, mutex, busy, client));
     other
         .acquire_timeout(LONG_SESSION / 2)
         .unwrap()

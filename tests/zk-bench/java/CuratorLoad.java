@@ -1,9 +1,12 @@
 // Apache Curator versions of the workloads in `recipes.rs`, `overload.rs`, `elections.rs`,
-// `queues.rs` and `caches.rs`. Each contender has a dedicated session and thread.
+// `queues.rs` and `caches.rs`. Each contender has a dedicated thread, and except in `tasks` a
+// dedicated session.
 //
 // Reads one command per line from stdin, and prints one line of JSON when the run completes:
 //
 //   <host:port> <path> mutex <contenders> <warm ms> <measured ms>
+//   <host:port> <path> tasks:<threads per session> <sessions> <warm ms> <measured ms>
+//   <host:port> <path> cold-keys 1 <warm ms> <measured ms>
 //   <host:port> <path> overload:<calls per second> <contenders> <warm ms> <measured ms>
 //   <host:port> <path> semaphore:<leases> <contenders> <warm ms> <measured ms>
 //   <host:port> <path> latch <contenders> <warm ms> <measured ms>
@@ -35,6 +38,7 @@ import java.util.Locale;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
+import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.locks.LockSupport;
 import org.apache.curator.framework.CuratorFramework;
@@ -263,6 +267,14 @@ public final class CuratorLoad {
         };
     }
 
+    /** Acquires the mutex of a new key under {@code path} each time. */
+    private static Recipe coldKeys(CuratorFramework client, String path) {
+        return () -> {
+            String key = Long.toUnsignedString(ThreadLocalRandom.current().nextLong());
+            return recipe(client, path + "/" + key, 0).acquire();
+        };
+    }
+
     private static final QueueSerializer<byte[]> SERIALIZER = new QueueSerializer<byte[]>() {
         @Override
         public byte[] serialize(byte[] item) {
@@ -453,7 +465,9 @@ public final class CuratorLoad {
         }
         CuratorLoad load = new CuratorLoad(Math.max(1, leases), Long.parseLong(fields[4]), Long.parseLong(fields[5]));
         List<Thread> contenders = new ArrayList<>();
-        for (CuratorFramework client : clients) {
+        int threads = fields[2].startsWith("tasks:") ? Integer.parseInt(fields[2].substring("tasks:".length())) : 1;
+        for (int i = 0; i < threads * clients.size(); i++) {
+            CuratorFramework client = clients.get(i % clients.size());
             Thread contender;
             if (elects) {
                 boolean dies = fields[2].equals("latch:dies");
@@ -463,7 +477,8 @@ public final class CuratorLoad {
                 long intervalNanos = TimeUnit.SECONDS.toNanos(clients.size()) / rate;
                 contender = new Thread(() -> load.overload(client, fields[1], intervalNanos));
             } else {
-                Recipe recipe = recipe(client, fields[1], leases);
+                boolean isCold = fields[2].equals("cold-keys");
+                Recipe recipe = isCold ? coldKeys(client, fields[1]) : recipe(client, fields[1], leases);
                 contender = new Thread(() -> load.contend(recipe));
             }
             contender.start();

@@ -42,7 +42,7 @@ use crate::sync::Mutex;
 ///
 /// * A thread that holds the lock can acquire it again through the same mutex or a clone. The lock
 ///   is released with the thread's last guard, in any order.
-/// * Other threads join the queue with nodes of their own, as other processes do.
+/// * Other threads [wait in the client's line](crate::InterProcessMutex#many-waiters).
 /// * Reentry fails with [`Lost`](ErrorKind::Lost) or [`MayHaveExpired`](ErrorKind::MayHaveExpired)
 ///   if another client may hold the lock. Release the thread's guards, and acquire it again.
 /// * A second mutex for the same path is a separate contender, even on the same thread. In Curator,

@@ -367,7 +367,7 @@ macro_rules! acquiring {
                 self.lock.path()
             }
 
-            #[doc = concat!("Acquires ", $what, ", waiting in FIFO order until it is available.")]
+            #[doc = concat!("Acquires ", $what, ", waiting for its turn until it is available.")]
             ///
             /// The call keeps waiting while the client is disconnected or connected to a read-only
             /// server. It also keeps waiting after session expiry, unless the builder's
@@ -456,7 +456,8 @@ macro_rules! acquiring {
             #[doc = concat!("Returns ", $who, " and waiters, in queue order.")]
             ///
             /// The list is a snapshot. It is not updated when participants join or leave. It omits
-            /// the tasks that [wait in memory](crate::InterProcessMutex#many-waiters).
+            /// the tasks that [wait in memory](crate::InterProcessMutex#many-waiters) behind their
+            /// client's node.
             ///
             /// The result [may be stale](crate#stale-reads).
             ///

@@ -16,7 +16,7 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
     QueueRules::new(Role::exclusive(name)).reject_other_recipes()
 }
 
-/// A fair, reentrant distributed mutex, granted to one contender at a time in FIFO order.
+/// A fair, reentrant distributed mutex, which clients get in the order of their nodes.
 ///
 /// The node layout matches Curator's `InterProcessMutex`, so Java and Rust programs can contend for
 /// the same lock.
@@ -88,13 +88,13 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 ///
 /// # Many waiters
 ///
-/// Up to 16 tasks of one client queue on the server. Further ones wait in memory, in FIFO order,
-/// and each joins the server's queue when the client has no other node there. Other clients then
-/// take turns with this one, and [`participants`](Self::participants) omits the tasks in memory.
-/// The same applies to write locks, and to the waiters of a semaphore.
+/// A client has one node in the queue, and its other tasks wait in a line in memory, whichever
+/// instance they use. Clients therefore take turns, and [`participants`](Self::participants) lists
+/// one contender for each. The same applies to write locks, and to the waiters of a semaphore.
 ///
-/// Under overload, a task with less than a tenth of its timeout left lets later ones go first. Use
-/// [`acquire_timeout`](Self::acquire_timeout) rather than an outer timeout, which hides that.
+/// The line is in FIFO order, except that a call that times out or is dropped leaves its place to
+/// the last in line. That keeps an overloaded lock from serving only calls that are about to time
+/// out. A call without a timeout always reaches the front.
 ///
 /// # Other recipes on the same path
 ///

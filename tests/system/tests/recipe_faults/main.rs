@@ -30,6 +30,7 @@ mod simulated_deadlines;
 mod simulated_job_errors;
 mod simulated_late_writes;
 mod simulated_outage;
+mod simulated_parents;
 mod simulated_polling;
 mod simulated_refusals;
 mod simulated_request_counts;

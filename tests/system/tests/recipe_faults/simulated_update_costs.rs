@@ -8,8 +8,8 @@ use tests::recipe_fixture::{LONG_SESSION, stable_request_count};
 use tests::recipe_support::{assert_kind, fails, ok, simulate};
 use tests::server::{Connect as _, TestServer};
 use tokio::task::JoinSet;
-use tokio::time::{interval, sleep};
-use zk_client::Outcome;
+use tokio::time::{Instant, interval, sleep};
+use zk_client::{CreateMode, Outcome};
 use zk_proto::OpCode;
 use zk_recipes::DistributedBarrier;
 use zk_recipes::atomic::DistributedAtomicLong;
@@ -88,6 +88,28 @@ async fn add_that_times_out_during_its_commit_does_not_slow_down_later_adds() {
     for expected in 2..=100 {
         assert_eq!(ok(add()).await, expected);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn set_takes_one_round_trip_after_the_first_until_its_node_is_replaced() {
+    let (server, proxy, client) = simulate(TICK, LONG_SESSION).await;
+    let other = server.client(LONG_SESSION).await;
+    let counter = DistributedAtomicLong::new(&client, "/count").unwrap();
+    proxy.latency(ROUND_TRIP / 2);
+    for _ in 0..2 {
+        ok(counter.set(1)).await;
+        let started = Instant::now();
+        ok(counter.set(2)).await;
+        assert_eq!(started.elapsed(), ROUND_TRIP);
+
+        ok(other.delete("/count").with_children()).await;
+        ok(other.create("/count", "").mode(CreateMode::Container)).await;
+    }
+    ok(counter.set(3)).await;
+    drop(counter);
+    sleep(Duration::from_secs(300)).await;
+    let counter = DistributedAtomicLong::new(&other, "/count").unwrap();
+    assert_eq!(ok(counter.get()).await, 3, "the container needed a keeper");
 }
 
 #[tokio::test(start_paused = true)]

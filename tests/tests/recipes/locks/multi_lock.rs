@@ -142,8 +142,10 @@ async fn only_the_lost_member_decides_whether_to_fail_on_loss() {
     let lenient = mutex(&fixture, &client, "lenient");
     let strict = InterProcessMutex::builder(&client, format!("{}/strict", fixture.path));
     let strict = strict.fail_on_session_loss().build().unwrap();
+    let other = fixture.client().await;
     for (first, second, fails) in [(&lenient, &strict, false), (&strict, &lenient, true)] {
-        let blocker = ok(second.acquire()).await;
+        let blocker = InterProcessMutex::new(&other, second.path()).unwrap();
+        let blocker = ok(blocker.acquire()).await;
         let acquiring = spawn_acquire(&pair(first, second));
         wait_queue_len(second, 2).await;
         // One transaction grants the second lock and takes away the first.

@@ -51,10 +51,9 @@ async fn netflix_29_parents_are_containers() {
     let requests = proxy.requests();
     let count = |op| count_op(&requests, op);
     assert!(count(OpCode::CREATE_CONTAINER) >= 3, "{requests:?}");
-    // Only the lock node uses a regular create: one attempt that fails with `NoNode`, and one
-    // retry.
+    // Only the lock node uses a regular create: alone, behind its parent, and behind all ancestors.
     let creates = [OpCode::CREATE2, OpCode::CREATE].map(count);
-    assert_eq!(creates, [2, 0], "{requests:?}");
+    assert_eq!(creates, [3, 0], "{requests:?}");
     guard.release().await.unwrap();
 }
 
@@ -209,7 +208,7 @@ async fn next_waiter_acquires_lock_without_listing_children_again() {
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let mutex = fixture.mutex(&other);
     let guard = ok(mutex.acquire()).await;
-    let middle = spawn_queued(&mutex).await;
+    let middle = spawn_queued(&fixture.mutex(&fixture.client().await)).await;
     let waiter = spawn_acquire(&fixture.mutex(&client));
     let requests = |op| proxy.request_count(op);
     let is_watching = async || requests(OpCode::GET_DATA) == 3;

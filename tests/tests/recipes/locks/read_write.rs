@@ -398,7 +398,9 @@ async fn downgrade_rejects_multi_lock_guard() {
         .lock(first.write_lock())
         .lock(second.write_lock());
     let guard = ok(both.build().unwrap().acquire()).await;
-    let next = spawn_waiter(&second, true).await;
+    let other = fixture.client().await;
+    let rival = InterProcessReadWriteLock::new(&other, second.write_lock().path()).unwrap();
+    let next = spawn_waiter(&rival, true).await;
     let reader = second.downgrade(guard).await;
     let next = ok(next).await.unwrap();
     assert!(next.is_held());

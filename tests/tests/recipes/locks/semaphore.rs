@@ -207,10 +207,10 @@ async fn fs_r12_leases_pass_to_waiters_after_session_expiry() {
     let (fixture, client) = setup("semaphore-ended").await;
     let other = fixture.client().await;
     let lost = ok(semaphore(&fixture, &client, 2).acquire_many(2)).await;
-    let semaphore = semaphore(&fixture, &other, 2);
     let mut waiting = Vec::new();
     for position in 1..=3 {
-        waiting.push(spawn_acquire(&semaphore));
+        let waiter = fixture.client().await;
+        waiting.push(spawn_acquire(&semaphore(&fixture, &waiter, 2)));
         let is_queued = async || count_nodes(&fixture, &other, "locks").await == position;
         wait_for("the waiter's lock node", is_queued).await;
     }
@@ -223,6 +223,7 @@ async fn fs_r12_leases_pass_to_waiters_after_session_expiry() {
     assert_ne!(with_timeout(lost.lost()).await, LossReason::ClientClosed);
     assert!(held.iter().all(Guard::is_held));
     let last = waiting.next().unwrap();
+    let semaphore = semaphore(&fixture, &other, 2);
     assert!(semaphore.try_acquire().await.unwrap_err().is_timed_out() && !last.is_finished());
     drop(held);
     release_when_granted(last).await;
@@ -318,8 +319,8 @@ async fn waiter_does_not_take_released_lease_after_limit_is_lowered() {
     let (fixture, other) = setup("semaphore-smaller").await;
     let limit = SharedCount::new(&other, format!("{}-limit", fixture.path), 3).unwrap();
     let theirs = InterProcessSemaphoreV2::new(&other, &fixture.path, &limit).unwrap();
-    let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     for round in 0..10 {
+        let (client, proxy) = fixture.proxied(LONG_SESSION).await;
         limit.set(3).await.unwrap();
         let one = ok(theirs.acquire()).await;
         let two = ok(theirs.acquire_many(2)).await;

@@ -51,7 +51,8 @@ fn measure_clients(harness: &Harness) -> BenchResult<Figures> {
 
 /// Runs all scenarios together, so that the JVMs of Apache ZooKeeper and Curator warm up only once.
 fn measure_recipes(harness: &Harness) -> BenchResult<Figures> {
-    let scenarios = [curator::LOCKS, curator::QUEUES, curator::ELECTIONS].concat();
+    // The locks are last, because their overloads and cold keys leave the server with work to do.
+    let scenarios = [curator::QUEUES, curator::ELECTIONS, curator::LOCKS].concat();
     curator::run(
         &with_fsync(harness, &[ServerKind::Apache]),
         &scenarios,

@@ -85,7 +85,7 @@ const SECTIONS: [Section; 7] = [
 const HEADLINES: [[&str; 4]; 8] = [
     ["Mutex, 8 contenders, loopback", "recipes", "mutex, 8 contenders", "grants/s"],
     ["Mutex, 8 contenders, 2 ms RTT", "recipes", "mutex, 8 contenders, 2 ms RTT", "grants/s"],
-    ["Mutex, overloaded, 2 ms RTT", "recipes", "overload, 1 session, 2 ms RTT", "grants/s"],
+    ["Mutex, overloaded, 2 ms RTT", "recipes", "overload, 30 sessions, 2 ms RTT", "grants/s"],
     ["Queue, 1 producer", "recipes", "put, 1 producer", "items/s"],
     ["Queue, 1 at-least-once consumer", "recipes", "take 500 items, 1 consumer", "items/s"],
     ["Standalone, 256 writes in flight", "standalone", "set-4x64, fsync on", "ops/s"],

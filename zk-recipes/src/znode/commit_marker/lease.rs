@@ -57,6 +57,10 @@ impl<'m> Lease<'m> {
         self.markers.pool.put(self.marker, self.markers.id);
     }
 
+    pub(super) fn has_committed(&self) -> bool {
+        self.marker.has_committed
+    }
+
     fn client(&self) -> &Client {
         self.connection.client()
     }
@@ -92,6 +96,7 @@ impl<'m> Lease<'m> {
             step = self.marker.state.next(event);
         };
         self.has_lost_attempt = lost.is_some();
+        self.marker.has_committed |= outcome == Outcome::Done;
         match outcome {
             Outcome::Done => Ok(()),
             Outcome::NotDone => Err(refusal.expect("only a refusal leads to this outcome")),

@@ -24,6 +24,8 @@ pub(super) struct Marker {
     pub(super) state: MarkerState,
     /// The czxid of the node's parent, if it has been read since the node was created.
     pub(super) parent_czxid: Option<Zxid>,
+    /// Whether a transaction has committed with this marker.
+    pub(super) has_committed: bool,
 }
 
 impl Marker {
@@ -37,6 +39,7 @@ impl Marker {
             loss_count: client.loss_count(),
             state: MarkerState::default(),
             parent_czxid: None,
+            has_committed: false,
         }
     }
 

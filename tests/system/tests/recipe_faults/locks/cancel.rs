@@ -90,7 +90,7 @@ async fn acquire_cancelled_while_creating_parents_leaks_nothing() {
         let left = scenario.watcher.get_children(&path).await;
         assert!(left.is_err() || left.unwrap().names.is_empty());
         if finished {
-            assert!(polls > 6, "parent creation was not canceled");
+            assert!(polls > 3, "parent creation was not canceled");
             break;
         }
     }

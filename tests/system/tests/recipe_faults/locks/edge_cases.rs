@@ -194,14 +194,14 @@ async fn locks_are_lost_and_waiters_fail_when_runtime_shuts_down() {
         let mutex = mutex.clone();
         ok(runtime.spawn(async move { mutex.acquire().await.unwrap() })).await
     };
-    fixture.wait_children(&watcher, 2).await;
     let loss = tokio::spawn({
         let again = orphaned_guard.clone();
         async move { again.lost().await }
     });
     // This waiter runs on the test's runtime but uses the client that is about to shut down.
-    let waiting = spawn_acquire(&fixture.mutex(&inner_client));
-    fixture.wait_children(&watcher, 3).await;
+    let inner_mutex = fixture.mutex(&inner_client);
+    let waiting = spawn_acquire(&inner_mutex);
+    assert_times_out(inner_mutex.try_acquire()).await;
     let again = moved_guard.clone();
     let working = tokio::spawn(async move { again.run(std::future::pending::<()>()).await });
     testkit::wait::blocking(move || drop(runtime)).await;
@@ -325,13 +325,15 @@ async fn queue_order_survives_sequence_counter_overflow() {
     });
     let server = server.await.unwrap();
 
-    let client = connect(server.addr(), LONG_SESSION).await;
-    let other = connect(server.addr(), LONG_SESSION).await;
-    let mutexes = [&client, &other].map(|client| InterProcessMutex::new(client, parent).unwrap());
+    let mut mutexes = Vec::new();
+    for _ in 0..40 {
+        let client = connect(server.addr(), LONG_SESSION).await;
+        mutexes.push(InterProcessMutex::new(&client, parent).unwrap());
+    }
     // Queue the waiters one at a time so that the expected order is known.
     let mut waiting = std::collections::VecDeque::new();
     for position in 0..12 {
-        let mutex = mutexes[position % 2].clone();
+        let mutex = mutexes[position].clone();
         waiting.push_back(tokio::spawn(async move { mutex.acquire().await.unwrap() }));
         wait_for("the waiter is queued", async || {
             let queue = participant_paths(&mutexes[0]).await;
@@ -400,7 +402,7 @@ async fn curator_43_mutex_ignores_unrelated_and_malformed_children() {
     let queue = participant_paths(&mutex).await;
     assert_eq!(queue.len(), 3, "{queue:?}");
     assert!(queue.contains(&guard.path().to_owned()));
-    let mut second = spawn_acquire(&mutex);
+    let mut second = spawn_acquire(&fixture.mutex(&fixture.client().await));
     fixture.wait_children(&client, 23).await;
     assert_pending_for(100, &mut second).await;
     assert_eq!(participant_paths(&mutex).await.len(), 4);

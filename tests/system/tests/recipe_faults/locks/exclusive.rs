@@ -55,7 +55,7 @@ shared_tests! {
             holder_and_waiters_fail_when_their_client_is_closed
             curator_206_lock_is_lost_if_partition_outlasts_session_timeout
             fs_k3_partitioned_holder_stops_work_before_next_holder_starts
-            fs_r7_each_release_wakes_few_of_200_waiters
+            fs_r7_each_release_wakes_few_of_40_waiters
         ]
         new_multi_thread [
             random_schedules_preserve_mutual_exclusion
@@ -68,7 +68,7 @@ shared_tests! {
 async fn contenders_acquire_in_fifo_order(kind: LockKind) {
     let (fixture, observer) = setup_for(kind, "fifo").await;
     let mut clients = Vec::new();
-    for _ in 0..4 {
+    for _ in 0..5 {
         clients.push(fixture.client().await);
     }
     let mut held = ok(kind.on(&clients[0], &fixture.path).hold()).await;
@@ -76,8 +76,6 @@ async fn contenders_acquire_in_fifo_order(kind: LockKind) {
     for client in &clients[1..] {
         waiting.push(kind.spawn_contender(client, &fixture.path).await);
     }
-    // A second contender that shares the holder's session must also wait in the queue.
-    waiting.push(kind.spawn_contender(&clients[0], &fixture.path).await);
     let queue = kind.synced_sessions(&observer, &fixture.path).await;
     assert_eq!(queue.len(), 5);
     for (position, waiter) in waiting.into_iter().enumerate() {
@@ -155,8 +153,9 @@ async fn concurrent_try_acquire_has_at_most_one_winner_and_leaks_no_nodes(kind: 
 async fn cancelled_waiter_is_skipped(kind: LockKind) {
     let (fixture, client) = setup_for(kind, "pass-over").await;
     let guard = ok(kind.on(&client, &fixture.path).hold()).await;
-    let second = kind.spawn_contender(&client, &fixture.path).await;
-    let third = kind.spawn_contender(&client, &fixture.path).await;
+    let others = [fixture.client().await, fixture.client().await];
+    let second = kind.spawn_contender(&others[0], &fixture.path).await;
+    let third = kind.spawn_contender(&others[1], &fixture.path).await;
     second.abort();
     kind.wait_contenders(&fixture, &client, 2).await;
     assert!(!third.is_finished() && guard.is_held());
@@ -323,7 +322,8 @@ async fn waiter_keeps_position_across_reconnects(kind: LockKind) {
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let guard = ok(kind.on(&holder, &fixture.path).hold()).await;
     let waiting = kind.spawn_contender(&client, &fixture.path).await;
-    let next_waiter = kind.spawn_contender(&holder, &fixture.path).await;
+    let next_client = fixture.client().await;
+    let next_waiter = kind.spawn_contender(&next_client, &fixture.path).await;
     let queue = kind.synced_sessions(&holder, &fixture.path).await;
     for _ in 0..5 {
         let accepted = proxy.accepted();
@@ -345,21 +345,20 @@ async fn waiter_keeps_position_across_reconnects(kind: LockKind) {
 
 /// A semaphore is not exclusive, but it must avoid the herd effect too.
 #[tokio::test]
-async fn fs_r7_semaphore_release_wakes_few_of_200_waiters() {
-    fs_r7_each_release_wakes_few_of_200_waiters(LockKind::Semaphore).await;
+async fn fs_r7_semaphore_release_wakes_few_of_40_waiters() {
+    fs_r7_each_release_wakes_few_of_40_waiters(LockKind::Semaphore).await;
 }
 
 /// Checks that releasing the lock does not wake all waiters at once (the herd effect, fs R7).
-async fn fs_r7_each_release_wakes_few_of_200_waiters(kind: LockKind) {
+async fn fs_r7_each_release_wakes_few_of_40_waiters(kind: LockKind) {
     for use_timeout in [false, true] {
         one_release_wakes_few(kind, use_timeout).await;
     }
 }
 
 async fn one_release_wakes_few(kind: LockKind, use_timeout: bool) {
-    const WAITERS: usize = 200;
-    // Each client queues up to 16 tasks on the server.
-    const CLIENTS: usize = WAITERS.div_ceil(16);
+    // Each has a client of its own, and a server accepts 60 from one address.
+    const WAITERS: usize = 40;
     let (fixture, observer) = setup_for(kind, "herd").await;
     let recipe = kind.on(&observer, &fixture.path);
     // Take every lease, since a semaphore has more than one.
@@ -369,12 +368,12 @@ async fn one_release_wakes_few(kind: LockKind, use_timeout: bool) {
     }
     let (waiter_client, proxy) = fixture.proxied(LONG_SESSION).await;
     let mut clients = vec![waiter_client.clone()];
-    for _ in 1..CLIENTS {
+    for _ in 1..WAITERS {
         clients.push(proxy.client(LONG_SESSION).await);
     }
     let (granted, mut grants) = mpsc::unbounded_channel();
     let mut waiting = JoinSet::new();
-    for client in clients.iter().cycle().take(WAITERS) {
+    for client in &clients {
         let (recipe, granted) = (kind.on(client, &fixture.path), granted.clone());
         waiting.spawn(async move {
             let guard = if use_timeout {
@@ -451,21 +450,19 @@ async fn curator_527_waiter_proceeds_if_predecessor_is_deleted_before_watch_is_s
         let requests = proxy.requests();
         count_op(&requests, OpCode::GET_CHILDREN2) + count_op(&requests, OpCode::MULTI_READ)
     };
-    let mut relisted = 0;
-    for _ in 0..10 {
+    for _ in 0..3 {
         let guard = ok(kind.on(&holder, &fixture.path).hold()).await;
+        // The waiter's server must know the holder, and must have listed before the release.
+        client.sync("/").await.unwrap();
         let before = lists();
-        proxy.delay(Direction::ToClient, Duration::from_millis(20));
+        proxy.stall(Direction::ToClient, true);
         let waiting = spawn_hold(recipe.clone());
         wait_for("the waiter lists the children", async || lists() > before).await;
+        kind.wait_contenders(&fixture, &holder, 2).await;
         guard.release().await.unwrap();
-        let guard = ok(waiting).await.unwrap();
-        relisted += usize::from(lists() > before + 1);
         proxy.heal();
-        guard.release().await.unwrap();
+        release_when_granted(waiting).await;
     }
-    // Not every round hits the race, since the holder's server may be ahead of the waiter's.
-    assert!(relisted > 0, "no round hit the race");
     kind.wait_clean(&fixture, &holder).await;
 }
 

@@ -115,9 +115,11 @@ async fn recreated_node_with_same_name_is_not_adopted() {
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
     let mutex = fixture.mutex(&client);
     let guard = ok(mutex.acquire()).await;
+    let other = proxy.client(LONG_SESSION).await;
+    let mutex = fixture.mutex(&other);
     let waiting = tokio::spawn(async move { mutex.acquire().await });
     fixture.wait_children(&watcher, 2).await;
-    wait_watches(&fixture, 2).await;
+    wait_watches(&fixture, 3).await;
     let queue = participant_paths(&fixture.mutex(&watcher)).await;
     start_outage(&client, &proxy).await;
     for path in &queue {

@@ -10,6 +10,7 @@ pub(crate) mod simulated_chaos;
 mod simulated_deadlines;
 mod simulated_deadlock;
 mod simulated_handoff;
+mod simulated_line;
 mod simulated_overlap;
 mod simulated_overload;
 mod simulated_programs;

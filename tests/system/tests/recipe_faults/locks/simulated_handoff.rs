@@ -7,13 +7,14 @@ use testkit::proxy::{Direction, Proxy};
 use testkit::wait::with_timeout;
 use tests::recipe::{Held, LockKind, spawn_hold};
 use tests::recipe_support::locks::{
-    LOCK_PATH, create_contender, new_mutex, release_when_granted, simulated_server,
+    LOCK_PATH, create_contender, new_mutex, release_or_drop, release_when_granted,
+    simulated_server, world_acl,
 };
 use tests::recipe_support::{assert_kind, child_names, ok, request_count, unreadable};
 use tests::server::{Connect as _, TestServer};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep};
-use zk_client::{Client, OpCode};
+use zk_client::{Client, OpCode, Perms};
 use zk_recipes::locks::{InterProcessMultiLock, KeyedMutex, Revoker};
 use zk_recipes::{Error, InterProcessMutex};
 
@@ -44,9 +45,14 @@ async fn enqueue(kind: LockKind, client: &Client) -> JoinHandle<Result<Held, Err
     waiter
 }
 
-/// Lets a task per client acquire and release the lock in a loop. Returns the round trips and the
-/// requests per grant.
-async fn cost_per_grant(kind: LockKind, clients: &[Client], proxy: &Proxy) -> (f64, f64) {
+/// Lets a task per client acquire the lock in a loop, and `release` it or drop its guard. Returns the
+/// round trips and the requests per grant.
+async fn cost_per_grant(
+    kind: LockKind,
+    clients: &[Client],
+    proxy: &Proxy,
+    release: bool,
+) -> (f64, f64) {
     const GRANTS: u32 = 200;
     let (granted, mut grants) = tokio::sync::mpsc::unbounded_channel();
     let mut tasks = JoinSet::<()>::new();
@@ -56,7 +62,7 @@ async fn cost_per_grant(kind: LockKind, clients: &[Client], proxy: &Proxy) -> (f
             loop {
                 let held = lock.hold().await.unwrap();
                 granted.send(()).unwrap();
-                held.release().await.unwrap();
+                release_or_drop(held, release).await;
             }
         });
     }
@@ -85,14 +91,49 @@ async fn handoff_between_clients_takes_one_round_trip_and_seven_requests() {
             for _ in 0..count {
                 clients.push(proxy.client(SESSION_TIMEOUT).await);
             }
-            let (round_trips, requests) = cost_per_grant(kind, &clients, &proxy).await;
+            let (round_trips, requests) = cost_per_grant(kind, &clients, &proxy, true).await;
             let cost = format!("{count} of {kind:?}: {round_trips} and {requests}");
             assert!(round_trips < 1.05 && requests < 7.05, "{cost}");
         }
     }
 }
 
-/// Eight tasks queue on the server, and most of 100 wait in memory.
+/// A waiter usually finds its predecessor gone, which takes no further listing.
+#[tokio::test(start_paused = true)]
+async fn two_clients_that_hold_only_briefly_do_not_list_twice() {
+    // A task that waits for its release takes three round trips for each grant of its own.
+    for (tasks, release, max_round_trips) in [(1, false, 1.05), (4, true, 1.05), (1, true, 1.55)] {
+        let proxy = simulated_server().proxy();
+        proxy.latency(ROUND_TRIP / 2);
+        let mut clients = Vec::new();
+        for _ in 0..2 {
+            clients.extend(vec![proxy.client(SESSION_TIMEOUT).await; tasks]);
+        }
+        let (round_trips, _) = cost_per_grant(LockKind::Mutex, &clients, &proxy, release).await;
+        println!("TWO {tasks} {release} {round_trips}");
+        assert!(
+            round_trips < max_round_trips,
+            "{tasks} tasks: {round_trips}"
+        );
+    }
+}
+
+/// The predecessor and the waiter's node are deleted at once, just after the waiter's listing.
+#[tokio::test(start_paused = true)]
+async fn waiter_that_finds_its_predecessor_gone_checks_its_own_node() {
+    let server = simulated_server();
+    let other = server.client(SESSION_TIMEOUT).await;
+    create_contender(&other, &format!("{LOCK_PATH}/lock-")).await;
+    let (client, proxy) = connect(&server).await;
+    proxy.stall(Direction::ToClient, true);
+    let mutex = InterProcessMutex::builder(&client, LOCK_PATH).fail_on_session_loss();
+    let waiter = spawn_hold(Arc::new(mutex.build().unwrap()));
+    sleep(SETTLE).await;
+    ok(other.delete(LOCK_PATH).with_children()).await;
+    proxy.stall(Direction::ToClient, false);
+    assert_kind!(ok(waiter).await.map(drop).unwrap_err(), Lost(_));
+}
+
 #[tokio::test(start_paused = true)]
 async fn handoff_within_a_client_takes_one_round_trip_and_no_look_ahead() {
     for (kind, max_requests) in [
@@ -100,9 +141,10 @@ async fn handoff_within_a_client_takes_one_round_trip_and_no_look_ahead() {
         (LockKind::WriteLock, 6.05),
         (LockKind::Semaphore, 10.05),
     ] {
-        for count in [8, 100] {
+        for (count, release) in [(8, true), (8, false), (100, true)] {
             let (client, proxy) = connect(&simulated_server()).await;
-            let (round_trips, requests) = cost_per_grant(kind, &vec![client; count], &proxy).await;
+            let (round_trips, requests) =
+                cost_per_grant(kind, &vec![client; count], &proxy, release).await;
             let cost = format!("{count} of {kind:?}: {round_trips} and {requests}");
             assert!(round_trips < 1.05 && requests < max_requests, "{cost}");
         }
@@ -234,7 +276,7 @@ async fn waiter_lists_again_if_it_reconnects_between_its_listing_and_the_deletio
     }
 }
 
-/// The delete that a client has announced can fail, so only the listing may grant the lock.
+/// The next create follows the delete, but that can fail, so only the listing may grant the lock.
 #[tokio::test(start_paused = true)]
 async fn waiter_is_not_granted_if_its_own_clients_release_is_refused_or_expires() {
     let server = simulated_server();
@@ -278,22 +320,40 @@ async fn second_node_ahead_may_be_unreadable_or_revoked() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn free_key_takes_two_round_trips() {
+async fn free_key_takes_two_round_trips_or_three_if_it_is_cold() {
     let (client, _proxy) = connect(&simulated_server()).await;
     let locks = KeyedMutex::new(&client, "/keys").unwrap();
+    ok(ok(locks.key("first").unwrap().acquire()).await.release()).await;
     for keys in [1, 10] {
         let visit_keys = async || {
             for key in 0..keys {
-                let mutex = locks.key(key.to_string()).unwrap();
+                let mutex = locks.key(format!("{key} of {keys}")).unwrap();
                 ok(ok(mutex.acquire()).await.release()).await;
             }
         };
-        // The first visit creates each key's container.
-        visit_keys().await;
-        let started = Instant::now();
-        visit_keys().await;
-        assert_eq!(started.elapsed(), ROUND_TRIP * 2 * keys);
+        // A missing container adds a round trip to the acquire.
+        for round_trips in [3, 2] {
+            let started = Instant::now();
+            visit_keys().await;
+            assert_eq!(started.elapsed(), ROUND_TRIP * round_trips * keys);
+        }
     }
+}
+
+/// The first acquire under each ACL waits for a read of its own node.
+#[tokio::test(start_paused = true)]
+async fn new_instance_acquires_in_one_round_trip_unless_its_acl_is_new() {
+    let (client, _proxy) = connect(&simulated_server()).await;
+    ok(ok(new_mutex(&client).acquire()).await.release()).await;
+    let read_only = client.with_acl(world_acl(Perms::READ));
+    for (view, round_trips) in [(&client, 1), (&read_only, 2), (&read_only, 1)] {
+        let started = Instant::now();
+        let guard = ok(new_mutex(view).acquire()).await;
+        assert_eq!(started.elapsed(), ROUND_TRIP * round_trips);
+        ok(guard.release()).await;
+    }
+    let unreadable = new_mutex(&client.with_acl([unreadable()]));
+    assert!(unreadable.acquire().await.unwrap_err().is_no_auth());
 }
 
 /// A wait that watched all earlier members would clone the task's waker for each of them.

@@ -47,8 +47,14 @@ pub(crate) const LOCKS: &[Scenario] = &[
     ("mutex, 32 contenders", Recipe::Mutex, 32, Loopback),
     ("semaphore, 3 leases, 8 contenders", Recipe::Semaphore(3), 8, Loopback),
     ("mutex, 8 contenders, 2 ms RTT", Recipe::Mutex, 8, Delayed),
+    ("mutex, 8 tasks of 1 session, 2 ms RTT", Recipe::Tasks(8), 1, Delayed),
     ("overload, 1 session, 2 ms RTT", Recipe::Overload(2000), 1, Delayed),
     ("overload, 8 sessions, 2 ms RTT", Recipe::Overload(2000), 8, Delayed),
+    ("overload, 30 sessions, 2 ms RTT", Recipe::Overload(2000), 30, Delayed),
+    ("outer timeout, 1 session, 2 ms RTT", Recipe::OuterTimeout(200), 1, Delayed),
+    ("outer timeout, 30 sessions, 2 ms RTT", Recipe::OuterTimeout(200), 30, Delayed),
+    // This is last, because the server deletes the keys' containers during the next minutes.
+    ("cold keys, 2 ms RTT", Recipe::ColdKeys, 1, Delayed),
 ];
 
 /// The scenarios that the `leader` subcommand runs.
@@ -114,7 +120,7 @@ pub(crate) fn run(harness: &Harness, scenarios: &[Scenario], span: Span) -> Benc
             // Another scenario makes the JVMs recompile, so none runs between this and the rounds.
             let [ours, curator] = &mut clients;
             // An overload runs the code of the mutex scenarios, and has no stable rate to wait for.
-            let span = if let Recipe::Overload(_) = scenario.1 {
+            let span = if let Recipe::Overload(_) | Recipe::OuterTimeout(_) = scenario.1 {
                 OVERLOAD_SPAN
             } else {
                 warm_client(ours, scenario, Duration::ZERO)?;
@@ -125,7 +131,11 @@ pub(crate) fn run(harness: &Harness, scenarios: &[Scenario], span: Span) -> Benc
                 1 => scenario.0.to_owned(),
                 _ => format!("{}, {fsync}, {}", server.name, scenario.0),
             };
-            for index in harness.turns(clients.len()) {
+            let libraries = match scenario.1 {
+                Recipe::OuterTimeout(_) => 1,
+                _ => clients.len(),
+            };
+            for index in harness.turns(libraries) {
                 let result = clients[index].run(&load(scenario, span))?;
                 add_result(
                     &mut figures,
@@ -148,14 +158,14 @@ fn add_result(figures: &mut Figures, case: &str, library: &str, recipe: Recipe, 
         cores.zip(rate).map(|(cores, rate)| cores * 1e6 / rate),
     );
     let metrics: &[_] = match recipe {
-        Recipe::Mutex | Recipe::Semaphore(_) => &[
+        Recipe::Mutex | Recipe::Tasks(_) | Recipe::ColdKeys | Recipe::Semaphore(_) => &[
             ("grants/s", rate),
             ("handoff p50 µs", p50),
             ("handoff p99 µs", p99),
             cpu,
         ],
         // There may be no grant to time or to divide by.
-        Recipe::Overload(_) => &[("grants/s", rate)],
+        Recipe::Overload(_) | Recipe::OuterTimeout(_) => &[("grants/s", rate)],
         // A leader sleeps before it steps down, so an election has no meaningful rate or CPU time.
         Recipe::Latch(_) => &[("failover p50 µs", p50), ("failover p99 µs", p99)],
         _ => &[("items/s", rate), cpu],

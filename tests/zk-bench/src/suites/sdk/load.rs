@@ -23,8 +23,15 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) enum Recipe {
     /// `InterProcessMutex`.
     Mutex,
+    /// `InterProcessMutex`, for which each session has the given number of tasks.
+    Tasks(u32),
+    /// `KeyedMutex`, with a new key in each call. It takes only one contender.
+    ColdKeys,
     /// `InterProcessMutex`, with the given number of timed calls per second from all contenders.
     Overload(u32),
+    /// Like `Overload`, but an outer timeout covers the wait and some work. Curator has no such
+    /// timeout.
+    OuterTimeout(u32),
     /// `InterProcessSemaphoreV2` with the given number of leases.
     Semaphore(u32),
     /// `LeaderLatch`. The field specifies how each leader steps down.
@@ -44,7 +51,12 @@ impl Recipe {
     /// Returns how many contenders may hold the lock, a lease or leadership at the same time.
     pub(super) fn max_holders(self) -> u32 {
         match self {
-            Self::Mutex | Self::Overload(_) | Self::Latch(_) => 1,
+            Self::Mutex
+            | Self::Tasks(_)
+            | Self::ColdKeys
+            | Self::Overload(_)
+            | Self::OuterTimeout(_)
+            | Self::Latch(_) => 1,
             Self::Semaphore(leases) => leases,
             Self::Put(_) | Self::Take(_) | Self::TakePipelined(_) | Self::Cache => u32::MAX,
         }
@@ -71,7 +83,10 @@ impl fmt::Display for Load {
         write!(f, "{} {} ", self.server, self.path)?;
         match self.recipe {
             Recipe::Mutex => f.write_str("mutex")?,
+            Recipe::Tasks(tasks) => write!(f, "tasks:{tasks}")?,
+            Recipe::ColdKeys => f.write_str("cold-keys")?,
             Recipe::Overload(rate) => write!(f, "overload:{rate}")?,
+            Recipe::OuterTimeout(rate) => write!(f, "outer-timeout:{rate}")?,
             Recipe::Semaphore(leases) => write!(f, "semaphore:{leases}")?,
             Recipe::Latch(StepDown::CloseLatch) => f.write_str("latch")?,
             Recipe::Latch(StepDown::KillSession) => f.write_str("latch:dies")?,
@@ -95,6 +110,7 @@ impl FromStr for Load {
                 line.split(' ').collect::<Vec<_>>().try_into().ok()?;
             let recipe = match recipe {
                 "mutex" => Recipe::Mutex,
+                "cold-keys" => Recipe::ColdKeys,
                 "cache" => Recipe::Cache,
                 "latch" => Recipe::Latch(StepDown::CloseLatch),
                 "latch:dies" => Recipe::Latch(StepDown::KillSession),
@@ -102,7 +118,9 @@ impl FromStr for Load {
                     let (recipe, number) = recipe.split_once(':')?;
                     let number = number.parse().ok()?;
                     match recipe {
+                        "tasks" => Recipe::Tasks(number),
                         "overload" => Recipe::Overload(number),
+                        "outer-timeout" => Recipe::OuterTimeout(number),
                         "semaphore" => Recipe::Semaphore(number),
                         "put" => Recipe::Put(number),
                         "take" => Recipe::Take(number),
@@ -252,7 +270,10 @@ mod tests {
         let latches = [StepDown::CloseLatch, StepDown::KillSession].map(Recipe::Latch);
         for recipe in [
             Recipe::Mutex,
+            Recipe::Tasks(8),
+            Recipe::ColdKeys,
             Recipe::Overload(2000),
+            Recipe::OuterTimeout(200),
             Recipe::Semaphore(3),
             Recipe::Put(9),
             Recipe::Take(7),

@@ -3,9 +3,10 @@
 //!
 //! The leader election workload is in [`elections`], and the queue workloads are in [`queues`].
 //!
-//! Each contender has its own session, and all contenders share one thread.
-//! `tests/zk-bench/java/CuratorLoad.java` runs the same workload with Apache Curator. Both programs
-//! read a [`Load`] as a line of text and reply with a line of JSON; see [`run_from_stdin`].
+//! Each contender has its own session, unless the recipe says otherwise. All contenders share one
+//! thread. `tests/zk-bench/java/CuratorLoad.java` runs the same workload with Apache Curator. Both
+//! programs read a [`Load`] as a line of text and reply with a line of JSON; see
+//! [`run_from_stdin`].
 
 use std::error::Error;
 use std::io::{BufRead as _, Write as _};
@@ -13,8 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use testkit::sync::Mutex;
-use zk_client::Client;
-use zk_recipes::locks::InterProcessSemaphoreV2;
+use zk_recipes::locks::{InterProcessSemaphoreV2, KeyedMutex};
 use zk_recipes::{Guard, InterProcessMutex};
 
 use crate::error::{BenchError, BenchResult, Context};
@@ -25,7 +25,8 @@ use crate::suites::sdk::elections;
 use crate::suites::sdk::load::{
     GrantStats, GrantTracker, Load, LoadResult, Recipe, connect, runtime,
 };
-use crate::suites::sdk::{overload, queues};
+use crate::suites::sdk::overload::{call_in_outer_timeout, call_with_timeout, run_service};
+use crate::suites::sdk::queues;
 
 /// Reads one [`Load`] per line from stdin, runs it, and writes the result to stdout as a line of
 /// JSON.
@@ -78,24 +79,47 @@ async fn run_contenders(load: &Load) -> Result<LoadResult, Box<dyn Error + Send 
     // Use `tokio::spawn`, as a real application would. A `LocalSet` would add overhead, because it
     // polls the runtime's driver one extra time per iteration.
     let mut tasks = Vec::new();
-    for client in clients {
+    let tasks_per_client = match load.recipe {
+        Recipe::Tasks(tasks) => usize::try_from(tasks)?,
+        _ => 1,
+    };
+    let contenders = clients
+        .iter()
+        .cycle()
+        .take(clients.len() * tasks_per_client);
+    let contenders: Vec<_> = contenders.cloned().collect();
+    if let Recipe::Latch(_) = load.recipe {
+        // A participant replaces a client whose session it ends, and closes its last one itself.
+        clients.clear();
+    }
+    for client in contenders {
         let tracker = Arc::clone(&tracker);
         tasks.push(match load.recipe {
-            Recipe::Mutex => {
+            Recipe::Mutex | Recipe::Tasks(_) => {
                 let mutex = InterProcessMutex::new(&client, load.path.as_str())?;
-                tokio::spawn(contend(client, tracker, async move || {
-                    mutex.acquire().await
-                }))
+                tokio::spawn(contend(tracker, async move || mutex.acquire().await))
             }
-            Recipe::Overload(rate) => {
+            Recipe::ColdKeys => {
+                let keys = KeyedMutex::new(&client, load.path.as_str())?;
+                let acquire = async move || {
+                    let key = fastrand::u64(..).to_string();
+                    keys.key(key)?.acquire().await
+                };
+                tokio::spawn(contend(tracker, acquire))
+            }
+            Recipe::Overload(rate) | Recipe::OuterTimeout(rate) => {
                 let mutex = InterProcessMutex::new(&client, load.path.as_str())?;
                 let interval = Duration::from_secs(u64::try_from(load.contenders)?) / rate;
-                tokio::spawn(overload::run_service(client, mutex, interval, tracker))
+                if let Recipe::Overload(_) = load.recipe {
+                    tokio::spawn(run_service(mutex, interval, tracker, call_with_timeout))
+                } else {
+                    tokio::spawn(run_service(mutex, interval, tracker, call_in_outer_timeout))
+                }
             }
             Recipe::Semaphore(leases) => {
                 let semaphore = InterProcessSemaphoreV2::new(&client, load.path.as_str(), leases)?;
                 let acquire = async move || semaphore.acquire().await;
-                tokio::spawn(contend(client, tracker, acquire))
+                tokio::spawn(contend(tracker, acquire))
             }
             Recipe::Put(_) | Recipe::Take(_) | Recipe::TakePipelined(_) | Recipe::Cache => {
                 unreachable!("queue and cache workloads have no contenders")
@@ -114,6 +138,9 @@ async fn run_contenders(load: &Load) -> Result<LoadResult, Box<dyn Error + Send 
     for task in tasks {
         task.await??;
     }
+    for client in clients {
+        client.close().await?;
+    }
     let (seconds, stats) = (load.span.measure.as_secs_f64(), tracker.stats());
     #[expect(
         clippy::cast_precision_loss,
@@ -128,7 +155,6 @@ async fn run_contenders(load: &Load) -> Result<LoadResult, Box<dyn Error + Send 
 }
 
 async fn contend(
-    client: Client,
     tracker: Arc<GrantTracker>,
     acquire: impl AsyncFn() -> Result<Guard, zk_recipes::Error>,
 ) -> Result<(), String> {
@@ -139,7 +165,7 @@ async fn contend(
         tracker.on_release();
         guard.release().await.map_err(|error| error.to_string())?;
         if now >= tracker.end {
-            return client.close().await.map_err(|error| error.to_string());
+            return Ok(());
         }
     }
 }
