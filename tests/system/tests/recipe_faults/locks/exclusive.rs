@@ -13,7 +13,8 @@ use testkit::wait::{WAIT_TIMEOUT, eventually, wait_stable, with_timeout};
 use tests::recipe::{LockKind, assert_node_exists, spawn_hold};
 use tests::recipe_fixture::{LONG_SESSION, SHORT_SESSION, wait_state};
 use tests::recipe_support::locks::{
-    Exclusion, count_op, join_contenders, release_or_drop, release_when_granted, setup_for,
+    Exclusion, acquire_and_release, count_op, join_contenders, release_or_drop,
+    release_when_granted, setup_for,
 };
 use tests::recipe_support::{assert_kind, fails, ok, start_outage, wait_for};
 use tests::server::Connect as _;
@@ -450,9 +451,11 @@ async fn curator_527_waiter_proceeds_if_predecessor_is_deleted_before_watch_is_s
         let requests = proxy.requests();
         count_op(&requests, OpCode::GET_CHILDREN2) + count_op(&requests, OpCode::MULTI_READ)
     };
+    // A client's first multi-read is not pipelined, so it must not wait for a stalled reply.
+    acquire_and_release(&*recipe).await;
     for _ in 0..3 {
         let guard = ok(kind.on(&holder, &fixture.path).hold()).await;
-        // The waiter's server must know the holder, and must have listed before the release.
+        // The waiter's server must know the holder.
         client.sync("/").await.unwrap();
         let before = lists();
         proxy.stall(Direction::ToClient, true);

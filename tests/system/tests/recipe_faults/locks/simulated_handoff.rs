@@ -110,7 +110,6 @@ async fn two_clients_that_hold_only_briefly_do_not_list_twice() {
             clients.extend(vec![proxy.client(SESSION_TIMEOUT).await; tasks]);
         }
         let (round_trips, _) = cost_per_grant(LockKind::Mutex, &clients, &proxy, release).await;
-        println!("TWO {tasks} {release} {round_trips}");
         assert!(
             round_trips < max_round_trips,
             "{tasks} tasks: {round_trips}"

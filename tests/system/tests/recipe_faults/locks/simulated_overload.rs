@@ -167,15 +167,9 @@ async fn semaphore_keeps_its_rate_under_an_outer_timeout() {
 
 #[tokio::test(start_paused = true)]
 async fn mutex_keeps_its_rate_with_timed_waits() {
-    for clients in [1, 8, 100] {
+    for clients in [1, 8, 100, 1_000] {
         assert_full_rate(Load::new(LockKind::Mutex, clients, Limit::Wait)).await;
     }
-}
-
-#[tokio::test(start_paused = true)]
-#[ignore = "slow: a thousand clients"]
-async fn mutex_keeps_its_rate_with_timed_waits_of_a_thousand_clients() {
-    assert_full_rate(Load::new(LockKind::Mutex, 1_000, Limit::Wait)).await;
 }
 
 #[tokio::test(start_paused = true)]
