@@ -476,6 +476,10 @@ impl Error {
         self
     }
 
+    pub(crate) fn is_missing_chroot(&self) -> bool {
+        self.0.hints.missing_chroot.is_some()
+    }
+
     pub(crate) fn with_reason(mut self, reason: Option<Arc<str>>) -> Self {
         self.0.reason = reason;
         self

@@ -35,7 +35,7 @@ pub(super) use await_reply;
 impl Client {
     /// Adds all applicable hints to `error`. May send a request to check the chroot.
     pub(crate) async fn add_error_hints(&self, error: Error) -> Error {
-        if !error.is_no_node() || !self.may_be_missing_chroot(&error) {
+        if !error.is_no_node() || error.is_missing_chroot() || !self.may_be_missing_chroot(&error) {
             return self.add_identity_hint(error);
         }
         // Boxed so that this rare path does not increase the size of every operation's future.

@@ -52,7 +52,7 @@ impl<'a> Parents<'a> {
     {
         async move {
             let no_node = match write().await {
-                Err(error) if error.is_no_node() => error,
+                Err(error) if error.is_no_node() && !error.is_missing_chroot() => error,
                 written => return written,
             };
             // Boxed so that this rare path does not increase the size of every create's future.

@@ -7,7 +7,7 @@ use futures_util::future::LocalBoxFuture;
 use tests::recipe::LockKind;
 use tests::recipe_fixture::LONG_SESSION;
 use tests::recipe_support::locks::{simulated_server, world_acl};
-use tests::recipe_support::{fails, ok};
+use tests::recipe_support::{fails, ok, request_count};
 use tests::server::Connect as _;
 use tokio::time::{Instant, sleep, timeout};
 use zk_client::{Client, OpCode, Perms};
@@ -121,4 +121,20 @@ async fn refused_create_of_an_ancestor_counts_only_if_that_is_missing() {
         error.client_error().unwrap().path(),
         Some("/closed/missing")
     );
+}
+
+/// Both the barrier and its marker's container need the ancestors.
+#[tokio::test(start_paused = true)]
+async fn barrier_under_a_missing_chroot_fails_after_few_requests() {
+    let proxy = simulated_server().proxy();
+    let connector = proxy.clone();
+    let builder = Client::builder("simulated/missing").unwrap();
+    let builder = builder.connector(move |_| {
+        let proxy = connector.clone();
+        async move { Ok(proxy.connect().await) }
+    });
+    let client = builder.start().unwrap();
+    let error = fails(DistributedBarrier::new(&client, PATH).unwrap().set()).await;
+    assert!(error.to_string().contains("chroot"), "{error}");
+    assert!(request_count(&proxy) <= 10, "{:?}", proxy.requests());
 }
