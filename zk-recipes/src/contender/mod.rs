@@ -620,7 +620,7 @@ impl Contender {
     /// That is safe only if everything that the read would prove is already known:
     ///
     /// * The node exists and is ours. The list that was pipelined with the create shows this.
-    /// * The ACL lets us read it. The client's last read of its own node, with that ACL, shows this.
+    /// * The ACL lets us read it. The client has read an earlier node with the same ACL.
     ///
     /// A later deletion fails the background read as quickly as it would trigger the watch.
     fn can_defer_own_read(&self) -> bool {

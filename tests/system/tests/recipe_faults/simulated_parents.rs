@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures_util::future::LocalBoxFuture;
 use tests::recipe::LockKind;
 use tests::recipe_fixture::LONG_SESSION;
 use tests::recipe_support::locks::{simulated_server, world_acl};
@@ -16,17 +15,40 @@ use zk_recipes::config::Configuration;
 use zk_recipes::queues::SimpleDistributedQueue;
 use zk_recipes::shared::SharedValue;
 use zk_recipes::two_phase_commit::TransactionCoordinator;
-use zk_recipes::{DistributedBarrier, DistributedDoubleBarrier, InterProcessMutex};
+use zk_recipes::{DistributedBarrier, DistributedDoubleBarrier, Error, InterProcessMutex};
 
 const ROUND_TRIP: Duration = Duration::from_millis(4);
 const PATH: &str = "/a/b/c/recipe";
 
-type FirstCall = fn(Client) -> LocalBoxFuture<'static, ()>;
-
-macro_rules! first_calls {
-    ($($name:literal: |$client:ident| $call:expr,)*) => {
-        [$(($name, (|$client| Box::pin(async move { drop($call.await.unwrap()) })) as FirstCall)),*]
-    };
+/// Makes a recipe's first call on [`PATH`].
+async fn first_call(recipe: &str, client: &Client) -> Result<(), Error> {
+    match recipe {
+        "mutex" => LockKind::Mutex.on(client, PATH).hold().await.map(drop),
+        "semaphore" => LockKind::Semaphore.on(client, PATH).hold().await.map(drop),
+        "latch" => LockKind::Latch.on(client, PATH).hold().await.map(drop),
+        "double barrier" => {
+            let barrier = DistributedDoubleBarrier::new(client, PATH, 1)?;
+            barrier.enter().await.map(drop)
+        }
+        "barrier" => DistributedBarrier::new(client, PATH)?.set().await,
+        "counter" => DistributedAtomicLong::new(client, PATH)?.set(1).await,
+        "value" => SharedValue::new(client, PATH, "")?.get().await.map(drop),
+        "queue" => {
+            let queue = SimpleDistributedQueue::new(client, PATH)?;
+            queue.put("item").await.map(drop)
+        }
+        "configuration" => {
+            let keys = BTreeMap::from([("key".to_owned(), 1)]);
+            let configuration = Configuration::start(client, PATH)?;
+            configuration.initialize(&keys).await.map(drop)
+        }
+        "transaction" => {
+            let coordinator = TransactionCoordinator::new(client, PATH)?;
+            let transaction = coordinator.begin("order").participant("stock", "");
+            transaction.start().await.map(drop)
+        }
+        _ => panic!("unknown recipe {recipe}"),
+    }
 }
 
 /// Returns the nodes under `/a` that have never had a child.
@@ -45,48 +67,49 @@ async fn childless_nodes(client: &Client) -> Vec<String> {
     childless
 }
 
-/// With one request in flight, a cancellation also falls between the pipelined creates.
+/// Cancels the first call of `recipe` in each of its round trips. None of `containers`, which are
+/// suffixes of [`PATH`], and none of its ancestors may remain without ever having had a child.
+async fn cancel_first_call(recipe: &str, containers: &[&str], max_in_flight: usize) {
+    for round_trips in 0.. {
+        let server = simulated_server();
+        let proxy = server.proxy();
+        let builder = proxy.builder(LONG_SESSION).max_in_flight(max_in_flight);
+        let client = ok(builder.connect()).await;
+        proxy.latency(ROUND_TRIP / 2);
+        let limit = ROUND_TRIP * round_trips + ROUND_TRIP / 4;
+        let result = timeout(limit, first_call(recipe, &client)).await;
+        sleep(100 * ROUND_TRIP).await;
+        for path in childless_nodes(&client).await {
+            let is_container = match path.strip_prefix(PATH) {
+                Some(suffix) => containers.contains(&suffix),
+                None => true,
+            };
+            assert!(!is_container, "{recipe} left {path} after {limit:?}");
+        }
+        if let Ok(result) = result {
+            return result.unwrap();
+        }
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn canceled_first_call_leaves_no_container_that_never_had_a_child() {
-    #[allow(dropping_copy_types, reason = "some of the calls return nothing")]
-    let calls = first_calls![
-        "mutex": |client| LockKind::Mutex.on(&client, PATH).hold(),
-        "semaphore": |client| LockKind::Semaphore.on(&client, PATH).hold(),
-        "latch": |client| LockKind::Latch.on(&client, PATH).hold(),
-        "barrier": |client| DistributedBarrier::new(&client, PATH).unwrap().set(),
-        "double barrier": |client| DistributedDoubleBarrier::new(&client, PATH, 1).unwrap().enter(),
-        "counter": |client| DistributedAtomicLong::new(&client, PATH).unwrap().add(1),
-        "value": |client| SharedValue::new(&client, PATH, "").unwrap().get(),
-        "queue": |client| SimpleDistributedQueue::new(&client, PATH).unwrap().put("item"),
-        "configuration": |client| Configuration::start(&client, PATH).unwrap().initialize(&BTreeMap::from([("key".to_owned(), 1)])),
-        "transaction": |client| TransactionCoordinator::new(&client, PATH).unwrap().begin("order").participant("stock", "").start(),
+    let recipes: [(_, &[_]); _] = [
+        ("mutex", &[""]),
+        ("semaphore", &["", "/locks", "/leases"]),
+        ("latch", &[""]),
+        ("double barrier", &[""]),
+        ("barrier", &["-commits"]),
+        ("counter", &[]),
+        ("value", &[]),
+        ("queue", &["-commits"]),
+        ("configuration", &[]),
+        ("transaction", &["", "/participants", "/participants/stock"]),
     ];
-    for ((name, call), max_in_flight) in calls.into_iter().flat_map(|call| [(call, 1), (call, 100)])
-    {
-        for round_trips in 0.. {
-            let server = simulated_server();
-            let proxy = server.proxy();
-            let builder = proxy.builder(LONG_SESSION).max_in_flight(max_in_flight);
-            let client = ok(builder.connect()).await;
-            proxy.latency(ROUND_TRIP / 2);
-            let limit = ROUND_TRIP * round_trips + ROUND_TRIP / 4;
-            let has_finished = timeout(limit, call(client.clone())).await.is_ok();
-            sleep(100 * ROUND_TRIP).await;
-            for path in childless_nodes(&client).await {
-                let is_container = PATH.starts_with(&format!("{path}/"))
-                    || ["-commits", "/locks", "/leases", "/stock"]
-                        .iter()
-                        .any(|end| path.ends_with(end))
-                    || path == PATH
-                        && ["mutex", "semaphore", "latch", "double barrier"].contains(&name);
-                assert!(
-                    !is_container,
-                    "{name} left {path} after {limit:?}, with {max_in_flight}"
-                );
-            }
-            if has_finished {
-                break;
-            }
+    for (recipe, containers) in recipes {
+        // With one request in flight, a cancellation also falls between the pipelined creates.
+        for max_in_flight in [1, 100] {
+            cancel_first_call(recipe, containers, max_in_flight).await;
         }
     }
 }

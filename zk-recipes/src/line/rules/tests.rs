@@ -59,7 +59,7 @@ enum Event {
     GiveUp(Index),
     FirstGivesUp,
     FirstIsServed,
-    /// The work of a served call is canceled. That of a semaphore may have left long ago.
+    /// The work of a served call is canceled. A semaphore's call may have left long ago.
     Cancel,
 }
 

@@ -45,8 +45,8 @@ async fn enqueue(kind: LockKind, client: &Client) -> JoinHandle<Result<Held, Err
     waiter
 }
 
-/// Lets a task per client acquire the lock in a loop, and `release` it or drop its guard. Returns the
-/// round trips and the requests per grant.
+/// Lets a task per client acquire the lock in a loop, and `release` it or drop its guard. Returns
+/// the round trips and the requests per grant.
 async fn cost_per_grant(
     kind: LockKind,
     clients: &[Client],
