@@ -93,9 +93,10 @@ impl Client {
     /// Returns a view that creates persistent nodes in place of container nodes.
     ///
     /// This applies to [parents](crate::Create::with_container_parents), namespaces and
-    /// [`CreateMode::Container`], and therefore to every recipe. Use it if the server lacks
-    /// containers, or if parents must keep their ACLs and data while they are empty. The server
-    /// never removes these nodes, so a path per key or per job leaves a node behind.
+    /// [`CreateMode::Container`](crate::CreateMode::Container), and therefore to every recipe. Use
+    /// it if the server lacks containers, or if parents must keep their ACLs and data while they
+    /// are empty. The server never removes these nodes, so a path per key or per job leaves a node
+    /// behind.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
