@@ -167,8 +167,15 @@ async fn semaphore_keeps_its_rate_under_an_outer_timeout() {
 
 #[tokio::test(start_paused = true)]
 async fn mutex_keeps_its_rate_with_timed_waits() {
-    for clients in [1, 8, 100, 1_000] {
-        assert_full_rate(Load::new(LockKind::Mutex, clients, Limit::Wait)).await;
+    assert_full_rate(Load::new(LockKind::Mutex, 1_000, Limit::Wait)).await;
+    for clients in [1, 8, 100] {
+        // Without work, a waiter that leaves just before its turn delays the handoff the most.
+        let load = Load {
+            timeout: Duration::from_millis(200),
+            hold: Duration::ZERO,
+            ..Load::new(LockKind::Mutex, clients, Limit::Wait)
+        };
+        assert_full_rate(load).await;
     }
 }
 
