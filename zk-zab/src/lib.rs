@@ -107,7 +107,6 @@ mod epoch;
 mod epoch_ends;
 mod history;
 mod member;
-mod member_config;
 mod membership;
 mod origin;
 mod quorum_config;
@@ -122,7 +121,7 @@ pub use member::{
     Counters, EndReason, LearnerStats, Member, Output, QuorumConnId, RecoveredState, Role,
     SyncStage, Timeouts,
 };
-pub use member_config::{MemberConfig, join_host};
 pub use membership::{Membership, ReconfigError};
 pub use origin::{EnsembleId, Origin};
 pub use quorum_config::{InvalidConfig, QuorumConfig};
+pub use zk_proto::quorum::{MemberConfig, join_host};

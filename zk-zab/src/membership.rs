@@ -3,11 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use zk_proto::quorum::ServerId;
+use zk_proto::quorum::{MemberConfig, ServerId};
 use zk_proto::session::ReconfigRequest;
 use zk_proto::{ErrorCode, Zxid};
 
-use crate::member_config::MemberConfig;
 use crate::quorum_config::{InvalidConfig, QuorumConfig};
 
 /// The size limit of a requested configuration. Session ids hold the server id in one byte.

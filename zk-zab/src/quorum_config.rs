@@ -4,10 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
-use zk_proto::quorum::ServerId;
+use zk_proto::quorum::{MemberConfig, ServerId};
 use zk_proto::{Zxid, properties};
-
-use crate::member_config::MemberConfig;
 
 /// The number of servers outside the configuration that may be connected to each port (D1).
 pub(crate) const MAX_UNKNOWN_SERVERS: usize = 8;

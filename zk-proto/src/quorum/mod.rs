@@ -27,6 +27,7 @@
 
 mod auth;
 mod election;
+mod member;
 mod message;
 mod packet;
 mod snapshot;
@@ -36,6 +37,7 @@ pub use election::{
     InitialMessage, MAX_NOTIFICATION_BYTES, Notification, PeerState, ProtocolVersion, ServerId,
     Vote,
 };
+pub use member::{MemberConfig, join_host};
 pub use message::{ForwardedRequest, LearnerInfo, QuorumMessage, TouchedSession};
 pub use packet::{PacketDecoder, PacketKind, QuorumPacket};
 pub use snapshot::{SnapshotChunk, SnapshotDecoder};

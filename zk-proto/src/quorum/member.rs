@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::IpAddr;
 
-use zk_proto::quorum::ServerId;
+use super::ServerId;
 
 /// The longest valid DNS name.
 const MAX_HOST_BYTES: usize = 253;
@@ -13,7 +13,7 @@ const MAX_HOST_BYTES: usize = 253;
 /// It displays as the value of that line.
 ///
 /// ```
-/// # use zk_zab::MemberConfig;
+/// # use zk_proto::quorum::MemberConfig;
 /// let member = MemberConfig::parse(4, "zk4:2888:3888;2181").expect("the line is valid");
 /// assert_eq!(member.to_string(), "zk4:2888:3888:participant;0.0.0.0:2181");
 /// ```
@@ -121,7 +121,8 @@ impl MemberConfig {
 
     /// Returns whether the two lines have a common address. As in Apache ZooKeeper, wildcard and
     /// loopback addresses do not count.
-    pub(crate) fn shares_remote_address_with(&self, other: &Self) -> bool {
+    #[must_use]
+    pub fn shares_remote_address_with(&self, other: &Self) -> bool {
         let is_loopback = |host: &str| {
             host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
         };
