@@ -11,8 +11,9 @@ use super::{
 
 /// Crates that must not appear in the lockfile because they are unmaintained, have a security
 /// advisory, or have a smaller replacement.
-const BANNED_CRATES: [&str; 7] = [
+const BANNED_CRATES: [&str; 8] = [
     "backoff",
+    "humantime",
     "im",
     "sized-chunks",
     "bitmaps",
@@ -296,6 +297,14 @@ fn dependency_tree_has_no_duplicate_crate_versions() {
     let allowed = |name| 1 + usize::from(["getrandom", "syn"].contains(&name));
     versions.retain(|name, versions| versions.len() > allowed(*name));
     assert!(versions.is_empty(), "{versions:?}");
+}
+
+/// The lockfile lists `chrono` (RUSTSEC-2026-0543) as an optional dependency of `croner`.
+#[test]
+fn no_feature_builds_chrono() {
+    let tree = cargo_tree(&["-p", "zk-recipes", "--all-features", "-e", "normal,build"]);
+    let has = |name: &str| tree.lines().any(|line| line.starts_with(name));
+    assert!(has("croner ") && !has("chrono "), "{tree}");
 }
 
 #[test]

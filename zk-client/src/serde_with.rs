@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use jiff::fmt::friendly::SpanPrinter;
 use serde::de::{self, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -16,7 +17,8 @@ pub(crate) mod duration {
         duration: &Option<Duration>,
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
-        let text = duration.map(|duration| humantime::format_duration(duration).to_string());
+        let text =
+            duration.map(|duration| SpanPrinter::new().unsigned_duration_to_string(&duration));
         text.serialize(serializer)
     }
 

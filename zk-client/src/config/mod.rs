@@ -8,16 +8,13 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
+use jiff::SpanRelativeTo;
+use jiff::fmt::friendly::SpanParser;
+
 use crate::builder::ClientBuilder;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind};
 use crate::security::{ConfigError, SaslConfig, TlsConfig, TlsVersion};
-
-/// humantime panics on some sums of very long numbers, so a text that is longer than this must keep
-/// to the next two limits.
-const MAX_SHORT_DURATION_BYTES: usize = 20;
-const MAX_DURATION_BYTES: usize = 64;
-const MAX_DURATION_NUMBER_BYTES: usize = 6;
 
 /// The settings of a [`Client`] that vary between deployments.
 ///
@@ -236,17 +233,18 @@ impl ClientConfig {
 ///
 /// # Errors
 ///
-/// Fails if the unit is missing, or if the duration is not a whole number of milliseconds.
+/// Fails if the unit is missing or has no fixed length, like a month, or if the duration is not a
+/// whole number of milliseconds.
 pub fn parse_duration(text: &str) -> Result<Duration, ConfigError> {
-    // humantime reads `M` as months.
-    let mut numbers = text.split(|char: char| char.is_alphabetic());
-    let is_plausible = !text.contains('M')
-        && (text.len() <= MAX_SHORT_DURATION_BYTES
-            || text.len() <= MAX_DURATION_BYTES
-                && numbers.all(|number| number.len() <= MAX_DURATION_NUMBER_BYTES));
-    let duration = is_plausible
-        .then(|| humantime::parse_duration(text).ok())
-        .flatten();
+    let text = text.trim();
+    if text == "0" {
+        return Ok(Duration::ZERO);
+    }
+    let duration = SpanParser::new()
+        .parse_span(text)
+        .and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours()))
+        .and_then(Duration::try_from)
+        .ok();
     // Servers only accept whole milliseconds. The value must also fit in a `u64`, so that
     // adding it to an `Instant` cannot overflow.
     duration

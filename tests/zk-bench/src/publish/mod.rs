@@ -8,7 +8,7 @@ mod svg;
 
 use std::fs;
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -122,8 +122,8 @@ pub(crate) fn run(harness: &Harness, docs: &Path, resume: bool) -> BenchResult<(
     let mut results = if resume {
         read_results(docs)?
     } else {
-        let date = humantime::format_rfc3339_seconds(SystemTime::now());
-        json!({ "date": date.to_string(), "setup": setup })
+        let date = format!("{:.0}", jiff::Timestamp::now());
+        json!({ "date": date, "setup": setup })
     };
     if results["setup"] != setup {
         return Err(BenchError::Setup(format!(

@@ -397,6 +397,6 @@ fn span(start: Timestamp, end: Timestamp) -> String {
     let time = Duration::try_from(start.duration_until(end)).unwrap_or_default();
     match time.as_secs() {
         0 => format!("{}ms", time.as_millis()),
-        seconds => humantime::format_duration(Duration::from_secs(seconds)).to_string(),
+        _ => super::timestamp::whole_seconds(time),
     }
 }
