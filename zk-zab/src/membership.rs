@@ -176,7 +176,7 @@ fn parse_joiner(line: &str) -> Result<MemberConfig, ReconfigError> {
     };
     let id = key.rsplit_once('.').map_or(key, |(_, id)| id);
     MemberConfig::parse(id.parse().map_err(|_| ReconfigError::BadId)?, value)
-        .filter(|member| member.client_address.is_some() && !value.contains('|'))
+        .filter(|member| member.has_client_address() && !value.contains('|'))
         .ok_or(ReconfigError::BadMember)
 }
 

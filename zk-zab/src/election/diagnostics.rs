@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use zk_proto::Zxid;
-use zk_proto::quorum::{ServerId, Vote};
+use zk_proto::quorum::{MemberConfig, ServerId, Vote};
 
 use super::Election;
 use crate::origin::{FOREIGN_HISTORY_REMEDY, Origin};
@@ -139,6 +139,17 @@ impl Election {
             peer_sid = peer.0,
             "a peer has other voters from a reconfiguration, but this server has \
              reconfigEnabled=false; set reconfigEnabled=true or copy its server.N lines"
+        );
+    }
+
+    pub(super) fn log_unreadable_config(&self, leader: ServerId) {
+        tracing::error!(
+            sid = self.my_id.0,
+            leader_sid = leader.0,
+            "cannot parse the configuration of leader {leader}, so this server neither votes nor \
+             serves; compare the lines in /zookeeper/config with {}, and reconfigure the ensemble \
+             or upgrade this server",
+            MemberConfig::FORMAT
         );
     }
 

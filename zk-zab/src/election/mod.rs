@@ -12,6 +12,7 @@
 mod diagnostics;
 mod peer_configs;
 mod reports;
+mod unusable_configs;
 mod votes;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -24,7 +25,7 @@ use zk_proto::quorum::{Notification, PeerState, ServerId, Vote};
 use crate::epoch::Epoch;
 use crate::membership::Membership;
 use crate::origin::{Extension, Origin};
-use crate::quorum_config::{decode_config, peek_version};
+use crate::quorum_config::peek_version;
 use peer_configs::PeerConfigs;
 use reports::Reports;
 use votes::Votes;
@@ -116,6 +117,9 @@ pub struct Election {
     received_from: BTreeSet<ServerId>,
     /// The voters that have a configuration which this member cannot adopt (E16).
     reconfig_peers: BTreeSet<ServerId>,
+    /// A leader that has sent a configuration which this member cannot parse, and the voters that
+    /// have reported such a configuration since (E16).
+    unreadable_peers: BTreeSet<ServerId>,
     peer_configs: PeerConfigs,
     /// The last reply to each connected non-voter.
     non_voter_replies: BTreeMap<ServerId, NonVoterReply>,
@@ -188,6 +192,7 @@ impl Election {
             connected: BTreeSet::new(),
             received_from: BTreeSet::new(),
             reconfig_peers: BTreeSet::new(),
+            unreadable_peers: BTreeSet::new(),
             peer_configs: PeerConfigs::default(),
             non_voter_replies: BTreeMap::new(),
             supporters: BTreeMap::new(),
@@ -276,6 +281,7 @@ impl Election {
             self.suspects.clear();
             self.was_premature = false;
             self.has_synced = true;
+            self.on_readable_config();
         }
     }
 
@@ -409,6 +415,7 @@ impl Election {
         if !is_up {
             self.connected.remove(&peer);
             self.reconfig_peers.remove(&peer);
+            self.unreadable_peers.remove(&peer);
             if self.looking.trust_at.is_some() && self.needs_suspects() {
                 self.looking.trust_at = Some(now);
             }
@@ -448,21 +455,11 @@ impl Election {
             return;
         }
         let text = notification.config.as_deref().unwrap_or_default();
-        let own_version = self.membership.committed.version();
-        let version = peek_version(text);
-        let is_equivalent = || {
-            decode_config(text)
-                .is_some_and(|config| config.has_same_quorums(&self.membership.committed))
-        };
-        if !is_dynamic && version > own_version && !is_equivalent() {
-            // E16: this member cannot adopt the peer's quorums, so it ignores its votes.
-            if self.reconfig_peers.insert(from) {
-                self.log_reconfig_peer(from);
-            }
+        if !self.check_peer_config(from, text) {
             return self.update_initial_vote(now);
         }
-        self.reconfig_peers.remove(&from);
-        if (!is_dynamic || own_version.max(version) == Zxid(0))
+        let own_version = self.membership.committed.version();
+        if (!is_dynamic || own_version.max(peek_version(text)) == Zxid(0))
             && let Some(voters) = self
                 .peer_configs
                 .update(&self.membership.committed, from, text)
@@ -579,10 +576,10 @@ impl Election {
         } else {
             may_bootstrap.then_some(bootstrap_at)
         };
-        // Observers do not vote (E12). Voters abstain while a peer has reconfiguration enabled
+        // Observers do not vote (E12). Voters abstain while they cannot use a peer's configuration
         // (E16), or while it is unclear which history is the ensemble's (O5).
         if !quorum.is_voter(self.my_id)
-            || !self.reconfig_peers.is_empty()
+            || self.has_peer_with_unusable_config()
             || reports.is_contested(own.origin)
         {
             return None;

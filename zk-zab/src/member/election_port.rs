@@ -79,6 +79,7 @@ impl Member {
         }
         core.commit_config(config.into());
         core.next_leader = None;
+        self.election.on_readable_config();
         if matches!(self.phase, Phase::Leading(_)) {
             core.outputs
                 .push_back(Output::RoleEnded(core.reconfigured()));

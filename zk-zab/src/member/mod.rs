@@ -424,8 +424,14 @@ impl Member {
 
     fn advance_or_end_role(&mut self, now: Duration, result: Result<(), EndReason>) {
         if let Err(reason) = result {
-            if let EndReason::LeaderMovedOn { .. } | EndReason::VotersMovedOn = reason {
-                self.election.on_premature_result();
+            match reason {
+                EndReason::LeaderMovedOn { .. } | EndReason::VotersMovedOn => {
+                    self.election.on_premature_result();
+                }
+                EndReason::MalformedConfig { leader, .. } => {
+                    self.election.on_unreadable_config(leader);
+                }
+                _ => {}
             }
             self.core.outputs.push_back(Output::RoleEnded(reason));
             self.end_role();

@@ -397,3 +397,90 @@ fn r12_promoted_observer_completes_the_epoch_but_not_the_broadcast_quorum() {
         Some(zk_zab::EndReason::Reconfigured { version })
     );
 }
+
+/// Returns the text of a later configuration in a syntax that no release has yet.
+fn unreadable_config() -> Bytes {
+    "server.1=a:1:2;3;4;5\nversion=200000000".into()
+}
+
+/// Delivers a vote of `from` for itself with `config`, and returns whether the member abstains.
+fn abstains_after_vote(harness: &mut Harness, from: i64, round: i64, config: Bytes) -> bool {
+    let notification = Notification {
+        state: PeerState::Looking,
+        vote: Vote {
+            leader: ServerId(from),
+            zxid: zxid(9, 0),
+            peer_epoch: 9,
+        },
+        round,
+        config: Some(config),
+        ..Notification::default()
+    };
+    (harness.member).on_notification(harness.now, ServerId(from), &notification);
+    harness.drain_outputs();
+    abstains(harness)
+}
+
+fn abstains(harness: &Harness) -> bool {
+    harness.notifications.last().unwrap().vote.zxid == Zxid(-1)
+}
+
+fn set_connected(harness: &mut Harness, peer: i64, is_up: bool) {
+    (harness.member).on_peer_connectivity(harness.now, ServerId(peer), is_up);
+    harness.drain_outputs();
+}
+
+/// Returns a member that has left leader 3, because it cannot parse its configuration.
+fn member_with_unreadable_config() -> Harness {
+    let mut harness = syncing_follower(None);
+    set_connected(&mut harness, 1, true);
+    set_connected(&mut harness, 3, true);
+    harness.recv(QuorumMessage::NewLeader(zxid(2, 0), unreadable_config()));
+    assert!(abstains(&harness));
+    harness
+}
+
+#[test]
+fn e16_member_abstains_while_voters_have_a_config_that_it_cannot_parse() {
+    let mut harness = member_with_unreadable_config();
+    assert!(abstains_after_vote(
+        &mut harness,
+        1,
+        50,
+        unreadable_config()
+    ));
+    // The leader restarts, and the other voter must not win on this member's vote.
+    set_connected(&mut harness, 3, false);
+    assert!(abstains_after_vote(
+        &mut harness,
+        1,
+        60,
+        unreadable_config()
+    ));
+    harness.advance_ms(1_000);
+    assert!(harness.member.is_electing());
+
+    let corrected = config(&[1, 2, 3], zxid(2, 1)).to_string();
+    assert!(!abstains_after_vote(&mut harness, 1, 70, corrected.into()));
+}
+
+#[test]
+fn e16_member_votes_again_if_only_a_lost_leader_had_that_config() {
+    let mut harness = member_with_unreadable_config();
+    let known = Bytes::from(config(&[1, 2, 3], zxid(1, 0)).to_string());
+    assert!(abstains_after_vote(&mut harness, 1, 50, known.clone()));
+    set_connected(&mut harness, 3, false);
+    assert!(!abstains_after_vote(&mut harness, 1, 60, known));
+}
+
+#[test]
+fn e16_notification_alone_does_not_make_a_dynamic_member_abstain() {
+    let mut harness = looking(zxid(1, 0), None);
+    set_connected(&mut harness, 1, true);
+    assert!(!abstains_after_vote(
+        &mut harness,
+        1,
+        50,
+        unreadable_config()
+    ));
+}
