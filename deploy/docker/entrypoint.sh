@@ -18,7 +18,7 @@ ZOO_DATA_LOG_DIR              dataLogDir                /datalog /[[:print:]]*
 ZOO_TICK_TIME                 tickTime                  2000     $number
 ZOO_INIT_LIMIT                initLimit                 5        $number
 ZOO_SYNC_LIMIT                syncLimit                 2        $number
-ZOO_AUTOPURGE_PURGEINTERVAL   autopurge.purgeInterval   0        $number
+ZOO_AUTOPURGE_PURGEINTERVAL   autopurge.purgeInterval   0        $number(ms|MS|[smhdSMHD])?
 ZOO_AUTOPURGE_SNAPRETAINCOUNT autopurge.snapRetainCount 3        $number
 ZOO_MAX_CLIENT_CNXNS          maxClientCnxns            60       $number
 ZOO_STANDALONE_ENABLED        standaloneEnabled         true     $boolean

@@ -1,4 +1,4 @@
-//! Encoders and decoders for the wire and disk formats of Apache ZooKeeper 3.8 and 3.9.
+//! Encoders and decoders for the wire and disk formats of Apache ZooKeeper 3.8 to 3.10.
 //!
 //! **Internal:** any release may change this crate's API, except for what `zk-client` re-exports.
 //!

@@ -20,7 +20,7 @@ use webpki::KeyUsage;
 use super::certificate::parse_certificate;
 use super::contents::{StoreContents, WRONG_PASSWORD};
 use super::crl::{self, Crl};
-use super::explain::explain_certificate;
+use super::explain::{Side, explain_certificate};
 use super::store::certified_key;
 use super::verify::{Trust, check_validity, other, verify_tls12, verify_tls13};
 use super::{ClientAuth, Setting, Store, TlsError, TlsSettings, Version};
@@ -177,23 +177,22 @@ impl TlsContext {
         Ok((self.0).verify(leaf, issuers, usage, Some(&name), UnixTime::now())?)
     }
 
-    /// Checks that a peer with the same settings would accept this side's certificate, whichever of
-    /// the two connects.
+    /// Checks that this context would accept the certificate of a `peer` that is on `side`.
     ///
     /// # Errors
     ///
     /// Returns the cause and remedy if it would not.
-    pub fn verify_own_certificate(&self) -> Result<(), String> {
-        let key = &self.0.current().key;
+    pub fn verify_certificate_of(&self, peer: &Self, side: Side) -> Result<(), String> {
+        let usage = match side {
+            Side::Client if self.0.settings.client_auth == ClientAuth::None => return Ok(()),
+            Side::Client => KeyUsage::client_auth(),
+            Side::Server => KeyUsage::server_auth(),
+        };
+        let key = &peer.0.current().key;
         let chain = key.as_ref().and_then(|key| key.cert.split_first());
         let (leaf, issuers) = chain.ok_or("no key store configured")?;
-        let is_mutual = self.0.settings.client_auth != ClientAuth::None;
-        let mut usages = [KeyUsage::server_auth()]
-            .into_iter()
-            .chain(is_mutual.then(KeyUsage::client_auth));
-        usages
-            .try_for_each(|usage| self.0.verify(leaf, issuers, usage, None, UnixTime::now()))
-            .map_err(|reason| explain_certificate(&reason))
+        let verified = self.0.verify(leaf, issuers, usage, None, UnixTime::now());
+        verified.map_err(|reason| explain_certificate(&reason))
     }
 
     fn require_trust_store(&self) -> Result<(), TlsError> {

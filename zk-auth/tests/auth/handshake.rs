@@ -271,10 +271,13 @@ fn changed_key_store_is_used_only_if_it_is_valid_and_reloading_is_enabled() {
 }
 
 #[test]
-fn own_certificate_is_checked_against_own_trust_store() {
-    let verify = |name| load(&settings(name)).verify_own_certificate();
-    assert_eq!(verify("p256.pem"), Ok(()));
-    assert!(verify("foreign.pem").unwrap_err().contains("no trusted CA"));
+fn certificate_of_another_context_is_checked_against_own_trust_store() {
+    let own = load(&settings("p256.pem"));
+    for side in [Side::Client, Side::Server] {
+        let verify = |name| own.verify_certificate_of(&load(&settings(name)), side);
+        assert_eq!(verify("p256.pem"), Ok(()));
+        assert!(verify("foreign.pem").unwrap_err().contains("no trusted CA"));
+    }
 }
 
 #[cfg(unix)]

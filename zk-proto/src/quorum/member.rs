@@ -30,28 +30,34 @@ pub struct MemberConfig {
     pub election_port: u16,
     /// Whether the member is a non-voting observer.
     pub is_observer: bool,
-    /// The host and port for clients, which follow the `;`. The host defaults to `0.0.0.0`.
+    /// The host and port for plaintext clients, which follow the first `;`. The host defaults to
+    /// `0.0.0.0`.
     pub client_address: Option<(String, u16)>,
+    /// The same for TLS clients, after the second `;`. ZooKeeper 3.10 added this field.
+    pub secure_client_address: Option<(String, u16)>,
 }
 
 impl MemberConfig {
     /// The syntax that [`parse`](Self::parse) accepts.
-    pub const FORMAT: &str = "host:port:port[:participant|observer][;[host:]port]";
+    pub const FORMAT: &str =
+        "host:port:port[:participant|observer][;[[host:]port][;[host:]securePort]]";
 
     /// Parses the value of the line `server.{id}`, or returns `None` if it is malformed.
     ///
     /// Of several addresses separated by `|`, only the first is kept.
     #[must_use]
     pub fn parse(id: i64, value: &str) -> Option<Self> {
-        let value = value.trim_end_matches(';');
-        let (addresses, client_address) = match value.split_once(';') {
-            Some((addresses, client)) => {
-                let (host, port) = split_host(client).unwrap_or(("0.0.0.0", client));
-                let address = (check_host(host)?, port.trim().parse().ok()?);
-                (addresses, Some(address))
-            }
-            None => (value, None),
+        let mut fields = value.trim_end_matches(';').split(';');
+        let addresses = fields.next()?;
+        let mut next_client_address = || match fields.next() {
+            None | Some("") => Some(None),
+            Some(field) => parse_client_address(field).map(Some),
         };
+        let client_address = next_client_address()?;
+        let secure_client_address = next_client_address()?;
+        if fields.next().is_some() {
+            return None;
+        }
         let mut member = None;
         for address in addresses.split('|') {
             let (host, rest) = split_host(address)?;
@@ -71,6 +77,7 @@ impl MemberConfig {
                     _ => return None,
                 },
                 client_address: client_address.clone(),
+                secure_client_address: secure_client_address.clone(),
             };
             let is_observer = parsed.is_observer;
             member.get_or_insert(parsed).is_observer = is_observer;
@@ -88,7 +95,14 @@ impl MemberConfig {
             election_port: 0,
             is_observer: false,
             client_address: None,
+            secure_client_address: None,
         }
+    }
+
+    /// Returns whether the line has a plaintext or a secure client address.
+    #[must_use]
+    pub fn has_client_address(&self) -> bool {
+        self.client_address.is_some() || self.secure_client_address.is_some()
     }
 
     /// Returns the `host:port` of the quorum port.
@@ -114,6 +128,7 @@ impl MemberConfig {
         let client = self
             .client_address
             .iter()
+            .chain(&self.secure_client_address)
             .map(|(host, port)| (&**host, *port));
         let peers = [self.quorum_port, self.election_port].map(|port| (&*self.host, port));
         client.chain(peers).filter(|(_, port)| *port != 0)
@@ -165,11 +180,23 @@ impl fmt::Display for MemberConfig {
             "participant"
         };
         write!(f, "{}:{}:{role}", self.quorum_address(), self.election_port)?;
-        match &self.client_address {
-            Some((host, port)) => write!(f, ";{}", join_host(host, *port)),
-            None => Ok(()),
+        if self.has_client_address() {
+            f.write_str(";")?;
         }
+        if let Some((host, port)) = &self.client_address {
+            f.write_str(&join_host(host, *port))?;
+        }
+        if let Some((host, port)) = &self.secure_client_address {
+            write!(f, ";{}", join_host(host, *port))?;
+        }
+        Ok(())
     }
+}
+
+/// Parses `host:port`, or a bare port, which stands for all interfaces.
+fn parse_client_address(text: &str) -> Option<(String, u16)> {
+    let (host, port) = split_host(text).unwrap_or(("0.0.0.0", text));
+    Some((check_host(host)?, port.trim().parse().ok()?))
 }
 
 fn is_wildcard(host: &str) -> bool {
@@ -196,5 +223,44 @@ pub fn join_host(host: &str, port: u16) -> String {
         format!("[{host}]:{port}")
     } else {
         format!("{host}:{port}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn client_addresses_display_as_in_apache_zookeeper() {
+        for (fields, expected) in [
+            ("", ""),
+            (";;", ""),
+            (";2181;", ";0.0.0.0:2181"),
+            (";2181;2281", ";0.0.0.0:2181;0.0.0.0:2281"),
+            (";b:2181;[::1]:2281", ";b:2181;[::1]:2281"),
+            (";;2281", ";;0.0.0.0:2281"),
+            (";;c:2281", ";;c:2281"),
+        ] {
+            let member = MemberConfig::parse(1, &format!("a:1:2{fields}")).unwrap();
+            let text = member.to_string();
+            assert_eq!(text, format!("a:1:2:participant{expected}"));
+            assert_eq!(MemberConfig::parse(1, &text), Some(member));
+        }
+    }
+
+    #[test]
+    fn malformed_or_additional_field_is_rejected() {
+        for fields in [";2181;x", ";;c:70000", ";2181;c/d:2281", ";2181;2281;2381"] {
+            let line = format!("a:1:2{fields}");
+            assert_eq!(MemberConfig::parse(1, &line), None, "{line}");
+        }
+    }
+
+    #[test]
+    fn secure_address_can_collide_with_another_member() {
+        let parse = |id, line| MemberConfig::parse(id, line).unwrap();
+        let secure = parse(1, "a:1:2;;c:2281");
+        assert!(secure.shares_remote_address_with(&parse(2, "b:1:2;c:2281")));
+        assert!(!secure.shares_remote_address_with(&parse(2, "b:1:2;;b:2281")));
     }
 }

@@ -1,9 +1,10 @@
 //! The `conf`, `envi` and `dirs` commands, which report configuration and environment.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use super::VERSION;
-use crate::config::{EnsembleConfig, ServerConfig, TlsMode};
+use crate::config::{EnsembleConfig, ServerConfig};
 use crate::server::runtime::shared::Shared;
 use crate::sys;
 
@@ -35,12 +36,9 @@ pub(super) fn conf(shared: &Shared) -> String {
 
 /// Returns the plaintext and the secure client port, or -1 for a port that is not open.
 pub(super) fn client_ports(shared: &Shared) -> (i32, i32) {
-    let security = &shared.config.security;
-    let port = (shared.client_address.lock()).map_or(-1, |address| address.port().into());
-    match (security.client_tls, security.secure_address) {
-        (TlsMode::Required, _) => (-1, port),
-        (_, address) => (port, address.map_or(-1, |address| address.port().into())),
-    }
+    let ports = *shared.client_ports.lock();
+    let number = |address: Option<SocketAddr>| address.map_or(-1, |address| address.port().into());
+    (number(ports.plaintext), number(ports.secure))
 }
 
 pub(super) fn server_id(shared: &Shared) -> i64 {

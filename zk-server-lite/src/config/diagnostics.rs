@@ -2,6 +2,9 @@
 
 use zk_proto::properties::{MalformedEscape, Property};
 
+use super::key::strip_jvm_prefix;
+use super::members::UNLISTED_KEY;
+
 /// An error that makes a configuration unusable.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -82,8 +85,9 @@ impl ConfigError {
     /// Such a line can set the client address, so the error may explain why that address is
     /// missing.
     pub(super) fn is_server_line_error(&self) -> bool {
-        let key = self.key_with_bad_value();
-        matches!(self, Self::MyId { .. }) || key.is_some_and(|key| key.contains("server."))
+        let key = self.key_with_bad_value().map(strip_jvm_prefix);
+        let is_line = |key: &str| key.starts_with("server.") || key.starts_with(UNLISTED_KEY);
+        matches!(self, Self::MyId { .. }) || key.is_some_and(is_line)
     }
 }
 
@@ -147,6 +151,13 @@ impl ConfigWarning {
             property.line,
             format!("{} has no effect: {reason}", property.key),
         )
+    }
+
+    /// Creates a warning that `property` is ignored, because its value is not the `expected` one.
+    pub(super) fn uses_default(property: &Property, expected: &str) -> Self {
+        let Property { line, key, value } = property;
+        let message = format!("{key}={value}: expected {expected}; using the default");
+        Self::new(*line, message)
     }
 
     /// Returns the 1-based number of the line that caused the warning.

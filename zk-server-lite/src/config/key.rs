@@ -72,6 +72,7 @@ const KEYS: &[&str] = &[
     "metricsProvider.ssl.want.client.auth",
     "minSessionTimeout",
     "multiAddress.enabled",
+    "multiRead.maxOps",
     "netty.server.outstandingHandshake.limit",
     "nio.sessionlessCnxnTimeout",
     "observerMasterPort",
@@ -151,6 +152,18 @@ const TLS_KEYS: &[&str] = &[
     "trustStore.type",
 ];
 
+/// The further keys under `ssl.` and `ssl.quorum.`, whose stores apply to one side of a connection.
+const ONE_SIDED_TLS_KEYS: &[&str] = &[
+    "client.keyStore.location",
+    "client.keyStore.password",
+    "client.keyStore.passwordPath",
+    "client.keyStore.type",
+    "server.trustStore.location",
+    "server.trustStore.password",
+    "server.trustStore.passwordPath",
+    "server.trustStore.type",
+];
+
 /// Strips the optional `zookeeper.` prefix from a key.
 pub(super) fn strip_jvm_prefix(key: &str) -> &str {
     key.strip_prefix(JVM_PROPERTY_PREFIX).unwrap_or(key)
@@ -167,7 +180,9 @@ pub(super) fn bare(key: &str) -> &str {
 pub(super) fn spelling(key: &str) -> Option<String> {
     let key = bare(key);
     let tls_key = |prefix: &&str| {
-        let suffix = find(TLS_KEYS, strip_prefix_in_any_case(key, prefix)?)?;
+        let suffix = strip_prefix_in_any_case(key, prefix)?;
+        let one_sided = || find(ONE_SIDED_TLS_KEYS, suffix).filter(|_| prefix.starts_with("ssl."));
+        let suffix = find(TLS_KEYS, suffix).or_else(one_sided)?;
         Some(format!("{prefix}{suffix}"))
     };
     find(KEYS, key).or_else(|| TLS_PREFIXES.iter().find_map(tls_key))

@@ -12,6 +12,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
 
+use super::client_ports::{ClientPort, ClientPorts};
 use super::diagnostics::ConfigError;
 use super::resolve_host;
 use super::value::Value;
@@ -51,20 +52,45 @@ impl ServerLine {
         })
     }
 
-    /// Resolves the client address in this line, if there is one.
+    /// Combines this line's client addresses with those that the `clientPort` and
+    /// `secureClientPort` keys have `configured`.
+    fn client_ports(&self, configured: ClientPorts) -> Result<ClientPorts, ConfigError> {
+        Ok(ClientPorts {
+            plaintext: self.client_address(ClientPort::Plaintext, configured.plaintext)?,
+            secure: self.client_address(ClientPort::Secure, configured.secure)?,
+        })
+    }
+
+    /// If both this line and `configured` have an address for `kind`, they must match. A wildcard
+    /// address in `configured` matches any address with the same port.
     ///
-    /// Only the local member's address is resolved. It is not an error if another member's host
+    /// Only the local member's addresses are resolved. It is not an error if another member's host
     /// name cannot be resolved.
-    fn client_address(&self) -> Result<Option<SocketAddr>, ConfigError> {
-        let Some((host, port)) = &self.config.client_address else {
-            return Ok(None);
+    fn client_address(
+        &self,
+        kind: ClientPort,
+        configured: Option<SocketAddr>,
+    ) -> Result<Option<SocketAddr>, ConfigError> {
+        let Some((host, port)) = kind.address_in(&self.config) else {
+            return Ok(configured);
         };
         let address = resolve_host(host, *port).ok_or_else(|| ConfigError::Unresolved {
             line: self.line,
             key: self.key.clone(),
             host: host.clone(),
-        });
-        address.map(Some)
+        })?;
+        if let Some(configured) = configured
+            && (configured.port() != address.port()
+                || !(configured.ip().is_unspecified() || configured.ip() == address.ip()))
+        {
+            let [port_key, host_key] = kind.keys();
+            return Err(ConfigError::Invalid(format!(
+                "line {}: {} sets client address {address}, which conflicts with {configured} from \
+                 {port_key} and {host_key}",
+                self.line, self.key
+            )));
+        }
+        Ok(Some(address))
     }
 }
 
@@ -104,15 +130,14 @@ pub(super) fn is_ensemble(members: &[ServerLine], standalone_disabled: bool) -> 
     }
 }
 
-/// Reads `myid` and returns the local member and its client address.
-///
-/// `configured` is the address set by `clientPort` and `clientPortAddress`.
+/// Reads `myid` and returns the local member and its client addresses, including the `configured`
+/// ones.
 pub(super) fn find_local_member(
     members: &[ServerLine],
     unlisted: Option<&ServerLine>,
     data_dir: &Path,
-    configured: Option<SocketAddr>,
-) -> Result<(MemberConfig, Option<SocketAddr>), ConfigError> {
+    configured: ClientPorts,
+) -> Result<(MemberConfig, ClientPorts), ConfigError> {
     let file = data_dir.join("myid");
     let myid_error = |problem: String| {
         let text = format!(
@@ -131,10 +156,14 @@ pub(super) fn find_local_member(
         let problem = format!("contains {my_id:?}, which matches no server.N line");
         return Err(myid_error(problem));
     };
-    let client = reconcile_client_address(member, configured)?;
+    let client = member.client_ports(configured)?;
     let (quorum_port, election_port) = (member.config.quorum_port, member.config.election_port);
-    let is_client_port = |port| port != 0 && client.is_some_and(|client| client.port() == port);
-    if quorum_port == election_port || is_client_port(quorum_port) || is_client_port(election_port)
+    let is_peer_port = |address: SocketAddr| {
+        address.port() != 0 && [quorum_port, election_port].contains(&address.port())
+    };
+    if quorum_port == election_port
+        || client.plaintext.is_some_and(is_peer_port)
+        || member.config.secure_client_address.is_some() && client.secure.is_some_and(is_peer_port)
     {
         return Err(ConfigError::Invalid(format!(
             "line {}: {} reuses a port; the quorum, election and client ports must all differ",
@@ -156,44 +185,18 @@ fn read_my_id(file: &Path) -> Result<Option<String>, String> {
     }
 }
 
-/// Determines the client address from the `server.N` line and `configured`.
-///
-/// `configured` is the address set by `clientPort` and `clientPortAddress`. If both sources specify
-/// an address, the addresses must match. A wildcard address in `configured` matches any address
-/// with the same port.
-fn reconcile_client_address(
-    member: &ServerLine,
-    configured: Option<SocketAddr>,
-) -> Result<Option<SocketAddr>, ConfigError> {
-    match (member.client_address()?, configured) {
-        (Some(client), Some(configured))
-            if configured.port() != client.port()
-                || !(configured.ip().is_unspecified() || configured.ip() == client.ip()) =>
-        {
-            Err(ConfigError::Invalid(format!(
-                "line {}: {} sets client address {client}, which conflicts with {configured} from \
-                 clientPort and clientPortAddress",
-                member.line, member.key
-            )))
-        }
-        (client, configured) => Ok(client.or(configured)),
-    }
-}
-
-/// Returns the client address from a standalone server's `server.N` line.
-///
-/// Returns `None` if this server has no such line or the line has no client address. `configured`
-/// is the address set by `clientPort` and `clientPortAddress`.
-pub(super) fn standalone_address(
+/// Returns a standalone server's client addresses: the `configured` ones, and those in its
+/// `server.N` line if it has one.
+pub(super) fn standalone_ports(
     members: &[ServerLine],
     data_dir: &Path,
-    configured: Option<SocketAddr>,
-) -> Result<Option<SocketAddr>, ConfigError> {
+    configured: ClientPorts,
+) -> Result<ClientPorts, ConfigError> {
     let Some(member) = members
         .first()
-        .filter(|member| member.config.client_address.is_some())
+        .filter(|member| member.config.has_client_address())
     else {
-        return Ok(None);
+        return Ok(configured);
     };
     let file = data_dir.join("myid");
     let myid_error = |problem: String| ConfigError::MyId {
@@ -204,9 +207,7 @@ pub(super) fn standalone_address(
     let problem = match read_my_id(&file).map_err(myid_error)? {
         None => "does not exist".to_owned(),
         Some(text) => match text.parse::<i64>() {
-            Ok(id) if id == member.config.id.0 => {
-                return reconcile_client_address(member, configured);
-            }
+            Ok(id) if id == member.config.id.0 => return member.client_ports(configured),
             Ok(id) => format!("contains {id}"),
             Err(_) => {
                 return Err(myid_error(format!(
@@ -216,5 +217,10 @@ pub(super) fn standalone_address(
         },
     };
     // Without `clientPort`, Apache ZooKeeper would start with no client port at all.
-    configured.map(|_| None).ok_or_else(|| myid_error(problem))
+    let is_secure_only = member.config.client_address.is_none() && configured.secure.is_some();
+    if configured.plaintext.is_some() || is_secure_only {
+        Ok(configured)
+    } else {
+        Err(myid_error(problem))
+    }
 }

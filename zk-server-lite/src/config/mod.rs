@@ -3,6 +3,7 @@
 //! [`zk_proto::properties`] parses the syntax of a `zoo.cfg`, and [`zoo_cfg`] interprets its keys.
 
 mod address;
+mod client_ports;
 mod diagnostics;
 mod ensemble;
 mod http;
@@ -25,10 +26,13 @@ use std::time::Duration;
 use zk_proto::frame::DEFAULT_MAX_FRAME_BYTES;
 
 pub(crate) use address::{resolve_host, with_port, without_redundant_zone};
+pub(crate) use client_ports::{ClientPort, ClientPorts};
 pub use ensemble::EnsembleConfig;
 pub use http::HttpConfig;
 pub(crate) use members::{UNLISTED_KEY, version_of};
 pub(crate) use security::JAAS_KEY;
+#[cfg(feature = "tls")]
+pub(crate) use security::OneSidedStores;
 pub use security::{AccessPolicy, QuorumSecurity, SecurityConfig, TlsMode};
 pub(crate) use word::Word;
 
@@ -150,8 +154,8 @@ pub struct ServerConfig {
     pub snapshot_compression: SnapshotCompression,
     /// The number of snapshots to keep when purging (`autopurge.snapRetainCount`).
     pub snap_retain_count: usize,
-    /// The interval between purges in hours (`autopurge.purgeInterval`), or 0 to disable purging.
-    pub purge_interval_hours: u64,
+    /// The interval between purges (`autopurge.purgeInterval`), or zero to disable purging.
+    pub purge_interval: Duration,
     /// The interval between background checks of the logs and the newest snapshot
     /// (`zkServerLite.scrubIntervalMs`). It must not be zero.
     pub scrub_interval: Duration,
@@ -204,6 +208,8 @@ pub struct ServerConfig {
     /// While the limit is exceeded, the server stops reading from connections that are waiting for
     /// a reply.
     pub global_outstanding_limit: usize,
+    /// The maximum number of reads in a multi-read (`multiRead.maxOps`), or 0 for no limit.
+    pub multi_read_max_ops: usize,
     /// The maximum number of bytes of watch events to buffer for a slow client
     /// (`zkServerLite.maxUnsentBytes`).
     ///
@@ -257,7 +263,7 @@ impl Default for ServerConfig {
             trust_empty: false,
             snapshot_compression: SnapshotCompression::None,
             snap_retain_count: 3,
-            purge_interval_hours: 0,
+            purge_interval: Duration::ZERO,
             scrub_interval: Duration::from_secs(3600),
             read_only_mode: false,
             local_sessions: false,
@@ -271,6 +277,7 @@ impl Default for ServerConfig {
             super_digest: None,
             digest_auth: true,
             global_outstanding_limit: 1000,
+            multi_read_max_ops: 1000,
             max_unsent_bytes: 64 << 20,
             max_total_unsent_bytes: 256 << 20,
             container_check_interval: Duration::from_secs(60),

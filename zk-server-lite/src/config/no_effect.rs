@@ -11,6 +11,7 @@ const IGNORED_KEYS_BY_FEATURE: &[(&str, &[&str])] = &[
             "emulate353TTLNodes",
             "maxResponseCacheSize",
             "maxGetChildrenResponseCacheSize",
+            "multiRead.maxResponseBytes",
             "watchManagerName",
             "flushDelay",
             "maxWriteQueuePollTime",

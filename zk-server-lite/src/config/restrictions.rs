@@ -37,9 +37,11 @@ const RESTRICTING_KEYS: [&str; 20] = [
 ];
 
 /// The same for the keys under `ssl.` and `ssl.quorum.`.
-const RESTRICTING_TLS_KEYS: [&str; 10] = [
+const RESTRICTING_TLS_KEYS: [&str; 12] = [
     "keyStore.location",
     "trustStore.location",
+    "client.keyStore.location",
+    "server.trustStore.location",
     "crl",
     "crl.location",
     "ocsp",
@@ -99,6 +101,17 @@ pub(super) fn contains_setting(property: &Property) -> bool {
     value.contains('=') && keys.any(|key| value.contains(&(key.to_ascii_lowercase() + "=")))
 }
 
+/// Returns whether `property` gives a value to a key that mentions a trust store or a key store.
+pub(super) fn names_store(property: &Property) -> bool {
+    let key = property
+        .key
+        .to_ascii_lowercase()
+        .replace(['.', '-', '_'], "");
+    // Without a value, the key may be a password that belongs on the previous line.
+    let has_value = !property.value.trim().trim_matches('=').is_empty();
+    has_value && (key.contains("truststore") || key.contains("keystore"))
+}
+
 fn check_property(property: &Property, all: &[&Property]) -> Result<(), ConfigError> {
     let invalid = |problem: String| {
         Err(ConfigError::Invalid(format!(
@@ -133,6 +146,12 @@ fn check_property(property: &Property, all: &[&Property]) -> Result<(), ConfigEr
         && correct != key
     {
         return invalid(format!("{raw_key} is not a known key; spell it {correct}"));
+    }
+    if names_store(property) && spelling(key).is_none() {
+        return invalid(format!(
+            "{raw_key} is not a known key, and without its store this server may trust the wrong \
+             certificates; correct the key, or remove the line"
+        ));
     }
     if restricting_key.is_none() {
         return Ok(());

@@ -5,7 +5,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use zk_auth::sasl::{Login, Users};
-use zk_auth::tls::TlsSettings;
+use zk_auth::tls::{Store, TlsSettings};
+
+use super::{ClientPort, ClientPorts};
 
 /// The security settings of a server. By default, everything is disabled.
 ///
@@ -28,8 +30,12 @@ pub struct SecurityConfig {
     pub client_tls: TlsMode,
     /// A second client address, which requires TLS (`secureClientPort`).
     pub secure_address: Option<SocketAddr>,
+    /// Whether this member has a key for a secure address that a reconfiguration may give it.
+    pub(crate) may_gain_secure_port: bool,
     /// The TLS settings of the client ports (`ssl.*` and `client.certReload`).
     pub tls: TlsSettings,
+    /// The stores that replace those in `tls` on one side of a connection.
+    pub(crate) one_sided_stores: OneSidedStores,
     /// Whether a client's certificate must list its IP address (`ssl.clientHostnameVerification`).
     pub verify_client_address: bool,
     /// The maximum number of unfinished TLS handshakes (`netty.server.outstandingHandshake.limit`).
@@ -60,7 +66,9 @@ impl Default for SecurityConfig {
         Self {
             client_tls: TlsMode::Off,
             secure_address: None,
+            may_gain_secure_port: false,
             tls: TlsSettings::default(),
+            one_sided_stores: OneSidedStores::default(),
             verify_client_address: false,
             max_tls_handshakes: 512,
             sasl_users: None,
@@ -80,6 +88,23 @@ impl SecurityConfig {
         self.client_tls != TlsMode::Off || self.secure_address.is_some()
     }
 
+    /// Sets the fields that describe `ports` together with [`ClientPorts::main`].
+    pub(crate) fn set_ports(&mut self, ports: ClientPorts) {
+        self.secure_address = ports.plaintext.and(ports.secure);
+        self.client_tls = self.tls_mode(match (ports.plaintext, ports.secure) {
+            (None, Some(_)) => ClientPort::Secure,
+            _ => ClientPort::Plaintext,
+        });
+    }
+
+    pub(crate) fn tls_mode(&self, port: ClientPort) -> TlsMode {
+        match (port, self.client_tls) {
+            (ClientPort::Secure, _) => TlsMode::Required,
+            (ClientPort::Plaintext, TlsMode::Optional) => TlsMode::Optional,
+            (ClientPort::Plaintext, _) => TlsMode::Off,
+        }
+    }
+
     /// Prefixes `problem` with `key` and its line.
     pub(crate) fn blame(&self, key: &str, problem: impl std::fmt::Display) -> String {
         match self.lines.get(key) {
@@ -87,6 +112,16 @@ impl SecurityConfig {
             None => format!("{key}: {problem}"),
         }
     }
+}
+
+/// The stores that ZooKeeper 3.10 added for certificates with a single purpose. Each takes effect
+/// if it has a location.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct OneSidedStores {
+    /// The certificate for outgoing connections (`client.keyStore.*`).
+    pub(crate) client_key_store: Store,
+    /// The certificates that vouch for incoming connections (`server.trustStore.*`).
+    pub(crate) server_trust_store: Store,
 }
 
 /// Whether a port accepts TLS.
@@ -143,6 +178,8 @@ pub struct QuorumSecurity {
     pub accept_tls: TlsMode,
     /// The TLS settings (`ssl.quorum.*` and `sslQuorumReloadCertFiles`).
     pub tls: TlsSettings,
+    /// The stores that replace those in `tls` on one side of a connection.
+    pub(crate) one_sided_stores: OneSidedStores,
     /// Whether a connecting peer's certificate must match its address
     /// (`ssl.quorum.clientHostnameVerification`).
     pub verify_client_address: bool,
@@ -163,6 +200,7 @@ impl Default for QuorumSecurity {
             connect_with_tls: false,
             accept_tls: TlsMode::Off,
             tls: TlsSettings::default(),
+            one_sided_stores: OneSidedStores::default(),
             verify_client_address: true,
             sasl_users: None,
             require_sasl: false,

@@ -11,10 +11,10 @@ use zk_proto::properties::Property;
 
 use super::address::with_port;
 use super::diagnostics::{ConfigError, ConfigWarning};
-use super::security::{JAAS_KEY, SecurityConfig, TlsMode};
-use super::tls_keys::{TlsKeys, refuse_revocation};
+use super::security::{JAAS_KEY, OneSidedStores, SecurityConfig, TlsMode};
+use super::tls_keys::{TlsKeys, refuse_revocation, set_store};
 use super::value::{Value, list, resolve};
-use super::{HttpConfig, ServerConfig};
+use super::{ClientPorts, HttpConfig, ServerConfig};
 
 const PROVIDER_PACKAGE: &str = "org.apache.zookeeper.server.auth.";
 const ENABLE_SASL: &str = "quorum.auth.enableSasl";
@@ -106,8 +106,14 @@ impl SecurityKeys {
             },
             _ => {
                 let is_known = match (key.strip_prefix("ssl.quorum."), key.strip_prefix("ssl.")) {
-                    (Some(suffix), _) => self.quorum_tls.apply(&value, suffix, text)?,
-                    (_, Some(suffix)) => self.client_tls.apply(&value, suffix, text)?,
+                    (Some(suffix), _) => {
+                        self.quorum_tls.apply(&value, suffix, text)?
+                            || set_one_sided(&mut quorum.one_sided_stores, &value, suffix, text)?
+                    }
+                    (_, Some(suffix)) => {
+                        self.client_tls.apply(&value, suffix, text)?
+                            || set_one_sided(&mut config.one_sided_stores, &value, suffix, text)?
+                    }
                     _ => false,
                 };
                 if !is_known {
@@ -120,24 +126,21 @@ impl SecurityKeys {
         Ok(true)
     }
 
-    /// Checks the settings against each other and stores them in `server`.
+    /// Returns the address in `secureClientPort` and `secureClientPortAddress`.
+    pub(super) fn secure_address(&self, default_host: SocketAddr) -> Option<SocketAddr> {
+        let host = self.secure_host.unwrap_or(default_host);
+        self.secure_port.map(|port| with_port(host, port))
+    }
+
+    /// Checks the settings against each other, and stores them and the `ports` in `server`.
     pub(super) fn build(
         mut self,
-        default_host: SocketAddr,
+        mut ports: ClientPorts,
         server: &mut ServerConfig,
         errors: &mut Vec<ConfigError>,
         warnings: &mut Vec<ConfigWarning>,
     ) {
-        let host = self.secure_host.unwrap_or(default_host);
-        let secure_address = self.secure_port.map(|port| with_port(host, port));
         let config = &mut self.config;
-        match server.client_address {
-            None if secure_address.is_some() => {
-                (server.client_address, config.client_tls) = (secure_address, TlsMode::Required);
-            }
-            _ => config.secure_address = secure_address,
-        }
-        config.access.x509_scheme |= config.has_client_tls();
         config.quorum.accept_tls = match (self.quorum_unification, config.quorum.connect_with_tls) {
             (true, _) => TlsMode::Optional,
             (false, true) => TlsMode::Required,
@@ -145,6 +148,25 @@ impl SecurityKeys {
         };
         (config.tls, config.verify_client_address) = self.client_tls.resolve(false);
         (config.quorum.tls, config.quorum.verify_client_address) = self.quorum_tls.resolve(true);
+
+        if let Some(ensemble) = &server.ensemble {
+            let has_key = config.tls.key_store.location.is_some();
+            config.may_gain_secure_port = has_key && server.reconfig_enabled;
+            // Like Apache ZooKeeper, start without a key for the secure address of a `server.N`
+            // line. The leader may have accepted that line, so it must not prevent a restart.
+            let is_reconfigured = ensemble.membership.committed.version().0 > 0;
+            let can_do_without = ports.plaintext.is_some() || is_reconfigured;
+            if self.secure_port.is_none() && !has_key && can_do_without {
+                ports.secure = None;
+            }
+        }
+        server.client_address = ports.main();
+        config.set_ports(ports);
+        let mut members =
+            (server.ensemble.iter()).flat_map(|ensemble| ensemble.membership.members());
+        config.access.x509_scheme |= config.has_client_tls()
+            || config.may_gain_secure_port
+            || members.any(|member| member.secure_client_address.is_some());
 
         let is_member = server.ensemble.is_some();
         let results = [
@@ -254,10 +276,15 @@ impl SecurityKeys {
                 "ssl.quorum.keyStore.location" if config.quorum.accept_tls == TlsMode::Off => {
                     "set sslQuorum=true to use TLS between members"
                 }
-                "ssl.keyStore.location" if !config.has_client_tls() => {
+                "ssl.client.keyStore.location" => "a server opens no client connections",
+                "ssl.keyStore.location"
+                    if !config.has_client_tls() && !config.may_gain_secure_port =>
+                {
                     "set secureClientPort to accept TLS"
                 }
-                "ssl.crl.location" if config.tls.client_auth == ClientAuth::None => {
+                "ssl.crl.location" | "ssl.server.trustStore.location"
+                    if config.tls.client_auth == ClientAuth::None =>
+                {
                     "ssl.clientAuth is none"
                 }
                 "enforce.auth.schemes" if config.access.requires("digest") => {
@@ -276,9 +303,27 @@ impl SecurityKeys {
     }
 }
 
+/// Applies the `suffix` of a key if it belongs to one of the `stores`. Returns `false` otherwise.
+fn set_one_sided(
+    stores: &mut OneSidedStores,
+    value: &Value<'_>,
+    suffix: &str,
+    text: &str,
+) -> Result<bool, ConfigError> {
+    if let Some(field) = suffix.strip_prefix("client.keyStore.") {
+        set_store(&mut stores.client_key_store, field, value, text)
+    } else if let Some(field) = suffix.strip_prefix("server.trustStore.") {
+        set_store(&mut stores.server_trust_store, field, value, text)
+    } else {
+        Ok(false)
+    }
+}
+
 /// Returns whether the admin port uses a key under `ssl.quorum.`.
 fn applies_to_admin_port(key: &str, http: &HttpConfig) -> bool {
-    let is_for_peers = key.ends_with(".clientAuth") || key.ends_with("Verification");
+    let is_one_sided = key.contains(".client.keyStore.") || key.contains(".server.trustStore.");
+    let is_for_peers =
+        is_one_sided || key.ends_with(".clientAuth") || key.ends_with("Verification");
     let verifies = key.contains(".crl") || key.contains(".trustStore.");
     http.admin_tls != TlsMode::Off && !is_for_peers && (http.admin_needs_certificate || !verifies)
 }

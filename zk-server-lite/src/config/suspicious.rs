@@ -91,7 +91,7 @@ pub(super) fn check_data_dir_option(dir: &Path) -> Result<(), String> {
 fn value_mistake(key: &str, value: &str) -> Option<&'static str> {
     if value.len() > 1 && value.starts_with(QUOTE_CHARS) && value.ends_with(QUOTE_CHARS) {
         Some(QUOTES)
-    } else if value.contains("${") || value.starts_with(['~', '$']) {
+    } else if value.contains("${") || value.starts_with('~') || starts_with_variable(value) {
         Some(VARIABLES)
     } else if value.contains(" #") {
         Some(COMMENT)
@@ -106,15 +106,24 @@ fn value_mistake(key: &str, value: &str) -> Option<&'static str> {
 
 fn directory_mistake(value: &str) -> Option<&'static str> {
     let starts_comment = |word: &str| word.starts_with(['#', '!', ';']) || word.starts_with("//");
+    let mut dollars = value.match_indices('$');
+    let has_variable = dollars.any(|(index, _)| starts_with_variable(&value[index..]));
     if value.contains('"') || value.starts_with('\'') || value.ends_with('\'') {
         Some(QUOTES)
-    } else if value.contains('$') || value.starts_with('~') {
+    } else if has_variable || value.starts_with('~') {
         Some(VARIABLES)
     } else if value.split_whitespace().skip(1).any(starts_comment) {
         Some(COMMENT)
     } else {
         None
     }
+}
+
+/// Returns whether `text` starts with `$NAME` or `${`. Any other `$`, as in `//host/c$/zk`, is text.
+fn starts_with_variable(text: &str) -> bool {
+    let starts_name = |next: char| next.is_ascii_alphabetic() || matches!(next, '_' | '{');
+    text.strip_prefix('$')
+        .is_some_and(|rest| rest.starts_with(starts_name))
 }
 
 /// Returns whether a backslash is dropped or starts a control character, as in `C:\temp\zk`.

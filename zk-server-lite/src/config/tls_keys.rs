@@ -82,7 +82,8 @@ impl TlsKeys {
     }
 }
 
-fn set_store(
+/// Sets one `field` of a store, such as `location`. Returns `false` if there is no such field.
+pub(super) fn set_store(
     store: &mut Store,
     field: &str,
     value: &Value<'_>,

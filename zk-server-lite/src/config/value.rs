@@ -65,16 +65,7 @@ impl<'a> Value<'a> {
     /// Like Apache ZooKeeper, this accepts any `i32` and treats negative values as 0. For many
     /// settings, 0 means "no limit".
     pub(super) fn non_negative<T: TryFrom<i32> + Default>(&self) -> Result<T, ConfigError> {
-        self.non_negative_with_hint("a number")
-    }
-
-    /// Like [`non_negative`](Self::non_negative), but uses `expected` to describe the valid values
-    /// in the error message.
-    pub(super) fn non_negative_with_hint<T: TryFrom<i32> + Default>(
-        &self,
-        expected: &'static str,
-    ) -> Result<T, ConfigError> {
-        let number: i32 = self.number(expected)?;
+        let number: i32 = self.number("a number")?;
         Ok(T::try_from(number).unwrap_or_default())
     }
 
@@ -125,6 +116,29 @@ pub(super) fn kibibytes(value: &Value<'_>) -> Result<u64, ConfigError> {
         size if size.checked_mul(1024).is_some() => Ok(size),
         _ => Err(value.invalid("a size in KiB")),
     }
+}
+
+/// Parses a number of hours, or a number with one of ZooKeeper 3.10's units. Negative values become
+/// 0, which disables purging.
+pub(super) fn purge_interval(value: &Value<'_>) -> Result<Duration, ConfigError> {
+    const EXPECTED: &str =
+        "a number of hours, a number with the unit ms, s, m, h or d, or 0 to disable purging";
+    const UNITS: [(&str, Duration); 5] = [
+        ("ms", Duration::from_millis(1)),
+        ("s", Duration::from_secs(1)),
+        ("m", Duration::from_mins(1)),
+        ("h", Duration::from_hours(1)),
+        ("d", Duration::from_hours(24)),
+    ];
+    let text = value.0.value.trim().to_ascii_lowercase();
+    let with_unit = UNITS
+        .iter()
+        .find_map(|(suffix, unit)| Some((text.strip_suffix(suffix)?.parse::<i32>().ok()?, *unit)));
+    let (count, unit) = match with_unit {
+        Some(interval) => interval,
+        None => (value.number(EXPECTED)?, Duration::from_hours(1)),
+    };
+    Ok(unit * u32::try_from(count).unwrap_or(0))
 }
 
 /// Parses a comma-separated list of four-letter words, where `*` enables all of them.

@@ -7,7 +7,8 @@
 //!
 //! Keys for unsupported features produce a warning. The following are errors that prevent startup:
 //!
-//! * A malformed value, or a known key in the wrong letter case.
+//! * A malformed value, unless Apache ZooKeeper would use the default of that tuning setting.
+//! * A known key in the wrong letter case.
 //! * A new directory whose name looks like a mistake.
 //! * An ensemble configuration that requires an unsupported feature.
 //! * An access restriction that this server cannot enforce.
@@ -21,11 +22,11 @@ use super::address::with_port;
 use super::ensemble::EnsembleSettings;
 use super::http::HttpKeys;
 use super::key::{spelling, strip_jvm_prefix};
-use super::members::{self, ServerLine, UNLISTED_KEY, is_ensemble, standalone_address};
+use super::members::{self, ServerLine, UNLISTED_KEY, is_ensemble, standalone_ports};
 use super::no_effect::{feature_of, is_ignored_ensemble_key};
 use super::security_keys::SecurityKeys;
-use super::value::{Value, kibibytes, resolve, unknown_words, whitelist};
-use super::{ServerConfig, SnapshotCompression, latin1, restrictions, suspicious};
+use super::value::{Value, kibibytes, purge_interval, resolve, unknown_words, whitelist};
+use super::{ClientPorts, ServerConfig, SnapshotCompression, latin1, restrictions, suspicious};
 use zk_auth::text_file;
 use zk_proto::properties::{self, Property};
 
@@ -100,7 +101,7 @@ pub fn from_flags(
     let builder = ConfigBuilder {
         config: ServerConfig {
             data_dir: Some(data_dir.to_owned()),
-            purge_interval_hours: 1,
+            purge_interval: Duration::from_hours(1),
             ..ServerConfig::default()
         },
         port: Some(address.port()),
@@ -169,8 +170,12 @@ fn build_config(
             Ok(warning) => warnings.extend(warning),
             Err(error) => errors.push(error),
         }
-        if let Err(error) = builder.apply(property, key, warnings) {
-            errors.push(error);
+        match builder.apply(property, key, warnings) {
+            Ok(()) => {}
+            Err(ConfigError::InvalidValue { expected, .. }) if TUNING_KEYS.contains(&key) => {
+                warnings.push(ConfigWarning::uses_default(property, expected));
+            }
+            Err(error) => errors.push(error),
         }
     }
     // Drop the warnings for lines that already have an `Unenforceable` error.
@@ -196,6 +201,18 @@ fn redact<'a>(key: &str, value: &'a str) -> &'a str {
         value.trim()
     }
 }
+
+/// The keys that only tune performance, and whose default Apache ZooKeeper uses if it cannot parse
+/// their value.
+const TUNING_KEYS: [&str; 7] = [
+    "fsync.warningthresholdms",
+    "globalOutstandingLimit",
+    "nio.sessionlessCnxnTimeout",
+    "preAllocSize",
+    "snapCount",
+    "snapSizeLimitInKb",
+    "txnLogSizeLimitInKb",
+];
 
 const UPGRADING_KEY: &str = "localSessionsUpgradingEnabled";
 
@@ -275,10 +292,7 @@ impl ConfigBuilder {
             "autopurge.snapRetainCount" => {
                 config.snap_retain_count = value.non_negative::<usize>()?.max(3)
             }
-            "autopurge.purgeInterval" => {
-                config.purge_interval_hours =
-                    value.non_negative_with_hint("a number of hours, or 0 to disable purging")?
-            }
+            "autopurge.purgeInterval" => config.purge_interval = purge_interval(&value)?,
             "zkServerLite.scrubIntervalMs" => {
                 let millis: u32 = value.positive("a positive number of milliseconds")?;
                 config.scrub_interval = Duration::from_millis(millis.into());
@@ -312,6 +326,7 @@ impl ConfigBuilder {
                  sessionRequireClientSASLAuth",
             )),
             "globalOutstandingLimit" => config.global_outstanding_limit = value.non_negative()?,
+            "multiRead.maxOps" => config.multi_read_max_ops = value.non_negative()?,
             "zkServerLite.maxUnsentBytes" => {
                 config.max_unsent_bytes = value.positive("a positive number of bytes")?
             }
@@ -346,8 +361,10 @@ impl ConfigBuilder {
                     Some(feature) => {
                         ConfigWarning::no_effect(property, &format!("this server has no {feature}"))
                     }
-                    // The wrong letter case is an error.
-                    None if spelling(key).is_some() => return Ok(()),
+                    // These are errors.
+                    None if spelling(key).is_some() || restrictions::names_store(property) => {
+                        return Ok(());
+                    }
                     // Omit the key, which may be a password that belongs on the previous line.
                     None if property.value.trim_matches('=').is_empty() => {
                         ConfigWarning::new(property.line, "ignored: expected KEY=VALUE")
@@ -426,14 +443,16 @@ impl ConfigBuilder {
         let config = &mut self.config;
         let wildcard = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
         let default_host = self.default_host.unwrap_or(wildcard);
-        let configured = self
-            .port
-            .map(|port| with_port(self.address.unwrap_or(default_host), port));
+        let host = self.address.unwrap_or(default_host);
+        let configured = ClientPorts {
+            plaintext: self.port.map(|port| with_port(host, port)),
+            secure: self.security.secure_address(default_host),
+        };
         let has_port_error = has_invalid_value(
             errors,
             &["clientPort", "clientPortAddress", "secureClientPort"],
         );
-        if configured.is_none() && self.address.is_some() && !has_port_error {
+        if configured.plaintext.is_none() && self.address.is_some() && !has_port_error {
             errors.push(ConfigError::Invalid(
                 "clientPortAddress is set but clientPort is not".to_owned(),
             ));
@@ -445,20 +464,20 @@ impl ConfigBuilder {
         // A versioned configuration comes from an ensemble, even if it has shrunk to one member.
         let must_be_member = !config.standalone_enabled || self.ensemble_settings.version.0 > 0;
         let is_member = has_server_line_error || is_ensemble(&self.members, must_be_member);
-        let local_address = match &config.data_dir {
-            Some(_) if has_port_error || has_server_line_error => Ok(None),
+        let ports = match &config.data_dir {
+            Some(_) if has_port_error || has_server_line_error => Ok(configured),
             Some(data_dir) if is_member => members::find_local_member(
                 &self.members,
                 self.unlisted.as_ref(),
                 data_dir,
                 configured,
             )
-            .map(|(member, address)| {
+            .map(|(member, ports)| {
                 local = Some(member);
-                address
+                ports
             }),
-            Some(data_dir) => standalone_address(&self.members, data_dir, configured),
-            None => Ok(None),
+            Some(data_dir) => standalone_ports(&self.members, data_dir, configured),
+            None => Ok(configured),
         };
         if let Some(local) = local {
             let my_id = local.id.0;
@@ -493,18 +512,16 @@ impl ConfigBuilder {
         if config.data_dir.is_none() && !has_invalid_value(errors, &["dataDir"]) {
             errors.push(ConfigError::Missing("dataDir"));
         }
-        match local_address {
-            Ok(address) => config.client_address = address.or(configured),
-            Err(error) => {
-                errors.push(error);
-                config.client_address = configured;
-            }
-        }
+        let ports = ports.unwrap_or_else(|error| {
+            errors.push(error);
+            configured
+        });
         config.http = self.http.build(errors, warnings);
-        self.security.build(default_host, config, errors, warnings);
+        self.security.build(ports, config, errors, warnings);
         warnings.sort_by_key(ConfigWarning::line);
         let already_reported = has_port_error
             || self.address.is_some()
+            || ports.secure.is_some()
             || errors.iter().any(ConfigError::is_server_line_error);
         if config.client_address.is_none() && !already_reported {
             errors.push(ConfigError::Missing("clientPort"));

@@ -119,6 +119,8 @@ pub struct EngineConfig {
     pub extended_types: bool,
     /// Whether to reject writes that exceed a hard quota (`enforceQuota`).
     pub enforce_quota: bool,
+    /// The maximum number of reads in a multi-read (`multiRead.maxOps`), or 0 for no limit.
+    pub multi_read_max_ops: usize,
     /// Whether to skip ACL checks (`skipACL`).
     pub skip_acl: bool,
     /// Whether a standalone server rejects reconfig as unimplemented instead of disabled
@@ -183,6 +185,7 @@ impl EngineConfig {
             session_id_seed,
             extended_types: config.extended_types,
             enforce_quota: config.enforce_quota,
+            multi_read_max_ops: config.multi_read_max_ops,
             skip_acl: config.skip_acl,
             reconfig_enabled: config.reconfig_enabled,
             standalone_enabled: config.standalone_enabled,

@@ -11,6 +11,7 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 
+use crate::config::ClientPorts;
 use crate::net::client::accept::connectable;
 use crate::server::runtime::clock::TimeSource;
 use crate::server::runtime::shared::Shared;
@@ -101,8 +102,8 @@ impl AsyncWrite for InProcessStream {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct CurrentServer {
     server: Arc<Mutex<Weak<Shared>>>,
-    /// Each instance's [`Shared::client_address`]. It keeps its value while the server is stopped.
-    pub(super) client_address: Arc<Mutex<Option<SocketAddr>>>,
+    /// Each instance's [`Shared::client_ports`]. It keeps its value while the server is stopped.
+    pub(super) client_ports: Arc<Mutex<ClientPorts>>,
 }
 
 impl CurrentServer {
@@ -113,7 +114,7 @@ impl CurrentServer {
 
     /// Returns the address that TCP clients connect to, if there is one.
     pub(crate) fn addr(&self) -> Option<SocketAddr> {
-        self.client_address.lock().map(connectable)
+        self.client_ports.lock().main().map(connectable)
     }
 
     /// Connects to the currently running server.

@@ -14,7 +14,7 @@ use super::{Driver, StartError, ZkServer};
 use crate::Secret;
 use crate::admin::http::HttpServer;
 use crate::config::suspicious::absolute;
-use crate::config::{ServerConfig, TlsMode};
+use crate::config::{ClientPort, ClientPorts, ServerConfig};
 use crate::engine::{Database, Engine, EngineConfig};
 use crate::net::client::accept;
 use crate::net::client::auth::Authenticator;
@@ -106,7 +106,7 @@ impl Launch {
 
     fn prepare(mut self, runtime: &Handle) -> Result<Prepared, StartError> {
         let has_threads = !self.time.is_paused();
-        let security = &mut self.config.security;
+        let security = &self.config.security;
         let auth = Authenticator::load(security).map_err(StartError::Security)?;
         // Bind the ports first, so that a second server on the same port fails before it touches
         // the data directory.
@@ -119,23 +119,19 @@ impl Launch {
         };
         let port_handover = PortHandover::default();
         let mut listeners = Vec::new();
-        let mut listen = |address, tls_mode| {
+        let configured = ClientPorts::of(&self.config);
+        let mut client_ports = ClientPorts::default();
+        for port in ClientPort::BOTH {
+            let Some(address) = configured[port].filter(|_| has_threads) else {
+                continue;
+            };
             let listener = take_reserved(address)
-                .map_or_else(|| accept::listen(address, self.config.backlog), Ok);
-            let bound = listener.and_then(|listener| {
-                let address = listener.local_addr()?;
-                listeners.push((Listener::new(listener, &port_handover), tls_mode));
-                Ok(address)
-            });
-            bound.map_err(StartError::listen(address))
-        };
-        let address = (self.config.client_address)
-            .filter(|_| has_threads)
-            .map(|address| listen(address, security.client_tls))
-            .transpose()?;
-        security.secure_address = (security.secure_address)
-            .map(|address| listen(address, TlsMode::Required))
-            .transpose()?;
+                .map_or_else(|| accept::listen(address, self.config.backlog), Ok)
+                .map_err(StartError::listen(address))?;
+            let bound = listener.local_addr().map_err(StartError::listen(address))?;
+            client_ports[port] = Some(bound);
+            listeners.push((Listener::new(listener, &port_handover), port));
+        }
         let http = HttpServer::bind(&mut self.config, take_reserved)?;
         let opens_files = self.config.data_dir.is_some() && self.disk.is_shared();
         let (poller, poll_waker) = if has_threads {
@@ -151,8 +147,8 @@ impl Launch {
         let mut shared = Shared::new(engine, poll_waker, clock, self.config);
         shared.port_handover = port_handover;
         shared.hooks.runtime = runtime.clone().into();
-        shared.client_address = self.current.client_address;
-        *shared.client_address.lock() = address;
+        shared.client_ports = self.current.client_ports;
+        *shared.client_ports.lock() = client_ports;
         let peer_runtime = (self.peer.as_deref())
             .filter(|_| has_threads)
             .map(QuorumPeer::build_runtime)

@@ -9,7 +9,7 @@ use zk_auth::tls::ClientAuth;
 use zk_zab::Timeouts;
 
 use super::StartError;
-use crate::config::{EnsembleConfig, ServerConfig, TlsMode, without_redundant_zone};
+use crate::config::{ClientPorts, EnsembleConfig, ServerConfig, TlsMode, without_redundant_zone};
 use crate::net::quorum::{PeerAuth, TcpTransport, TransportConfig, shared_settings};
 use crate::server::runtime::quorum_peer::QuorumPeer;
 
@@ -56,6 +56,13 @@ pub(super) fn tcp_peer(
             "server.{} has a wildcard host, which reconfigEnabled=true sends to the other members; \
              unless they all run on one machine, use the real host and quorumListenOnAllIPs=true",
             member.id
+        );
+    }
+    if config.local.secure_client_address.is_some() && ClientPorts::of(server).secure.is_none() {
+        tracing::warn!(
+            "server.{} has a secure client address, on which this server does not listen; set \
+             ssl.keyStore.location and ssl.trustStore.location",
+            config.local.id
         );
     }
     if config.session_secret.is_none() {

@@ -153,14 +153,11 @@ impl ZkServer {
         (self.shared().config.http.metrics_tls_address).map(connectable)
     }
 
-    /// Returns the address of `secureClientPort`, if the server has it in addition to `clientPort`.
+    /// Returns the address of the secure client port, if the server has a plaintext one too.
     #[must_use]
     pub fn secure_addr(&self) -> Option<SocketAddr> {
-        self.shared()
-            .config
-            .security
-            .secure_address
-            .map(connectable)
+        let ports = *self.current.client_ports.lock();
+        ports.plaintext.and(ports.secure).map(connectable)
     }
 
     /// Returns the `host:port` connect string for clients, or an empty string if the client port is
@@ -319,11 +316,14 @@ impl ZkServer {
             // Let clients see their connections close, as they do while threads exit.
             tokio::task::yield_now().await;
         }
-        let client_address = *self.current.client_address.lock();
-        config.client_address = client_address.or(config.client_address);
+        let client_ports = *self.current.client_ports.lock();
+        if let Some(address) = client_ports.main() {
+            config.client_address = Some(address);
+            config.security.set_ports(client_ports);
+        }
         let addresses = [
-            client_address,
-            config.security.secure_address,
+            client_ports.plaintext,
+            client_ports.secure,
             config.http.admin_address,
             config.http.metrics_address,
             config.http.metrics_tls_address,

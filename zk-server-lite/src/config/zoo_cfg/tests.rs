@@ -5,6 +5,7 @@ use testkit::options::config_path;
 use super::*;
 
 mod mistakes;
+mod version_3_10;
 
 const BASE: &str = "tickTime=2000\ndataDir=/data\nclientPort=2181\n";
 
@@ -155,7 +156,7 @@ fn negative_numbers_are_clamped_as_in_java() {
          minSessionTimeout=0",
     )
     .unwrap();
-    assert_eq!(config.purge_interval_hours, 0);
+    assert_eq!(config.purge_interval, Duration::ZERO);
     assert_eq!(config.snap_retain_count, 3);
     assert_eq!(config.pre_alloc_kb, 0);
     assert_eq!((config.max_client_cnxns, config.max_cnxns), (0, 0));
@@ -414,7 +415,14 @@ fn ensemble_settings_take_effect_only_on_ensemble_members() {
 
 #[test]
 fn malformed_server_lines_are_rejected() {
-    for malformed in ["a", "a:1", "a:1:x", "a:1:2:leader", "a:1:2;3;4", "a:1:2;x"] {
+    for malformed in [
+        "a",
+        "a:1",
+        "a:1:x",
+        "a:1:2:leader",
+        "a:1:2;3;4;5",
+        "a:1:2;x",
+    ] {
         let error = parse_with_base(&format!("server.1={malformed}")).unwrap_err();
         assert!(
             matches!(error.errors(), [ConfigError::InvalidValue { line: 4, .. }]),
@@ -432,7 +440,7 @@ fn all_errors_are_reported_together() {
         parsed.config.unwrap_err().to_string(),
         "line 2: tickTime=x: expected a positive number of milliseconds; line 4: maxCnxns=many: \
          expected a number; line 6: forceSync=perhaps: expected true or false; line 7: server.1=a: \
-         expected host:port:port[:participant|observer][;[host:]port]"
+         expected host:port:port[:participant|observer][;[[host:]port][;[host:]securePort]]"
     );
     assert_eq!(parsed.warnings.len(), 3);
     // A key with an invalid value is not also reported as missing.

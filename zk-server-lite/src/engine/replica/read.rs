@@ -284,6 +284,10 @@ impl Replica {
             self.clients.write_reply(conn, header, put_multi_end);
             return Ok(());
         }
+        let max_ops = self.config.multi_read_max_ops;
+        if max_ops > 0 && request.ops.len() > max_ops {
+            return Err(ErrorCode::BAD_ARGUMENTS);
+        }
         let work_at_start = self.work;
         let mut results = Vec::with_capacity(request.ops.len());
         for op in &request.ops {

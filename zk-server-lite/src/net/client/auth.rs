@@ -58,13 +58,23 @@ impl AuthWorker {
 impl Authenticator {
     /// Reads the stores and keytabs. Also returns the worker, if any step needs one.
     pub(crate) fn load(config: &SecurityConfig) -> Result<(Self, Option<AuthWorker>), String> {
-        let tls = config.has_client_tls().then(|| TlsAcceptor::load(config));
+        let tls = if config.has_client_tls() {
+            Some(TlsAcceptor::load(config)?)
+        } else if config.may_gain_secure_port {
+            // No port needs the stores yet, so a mistake in them does not prevent startup.
+            TlsAcceptor::load(config)
+                .inspect_err(|error| tracing::warn!("{error}; a secure client port could not open"))
+                .ok()
+        } else {
+            None
+        };
         let sasl = config.sasl_users.as_ref().map(|users| {
             let acceptor = Acceptor::new(users, Port::Client);
             let acceptor = acceptor.map_err(|error| config.blame(JAAS_KEY, error))?;
             Ok::<_, String>((acceptor, PrincipalMapper::new(config)?))
         });
-        let (tls, sasl, (jobs, queue)) = (tls.transpose()?, sasl.transpose()?, mpsc::channel());
+        let sasl = sasl.transpose()?;
+        let (jobs, queue) = mpsc::channel();
         let needs_worker = tls.is_some() || sasl.as_ref().is_some_and(|(sasl, _)| sasl.may_block());
         Ok((
             Self {
@@ -75,6 +85,10 @@ impl Authenticator {
             },
             needs_worker.then_some(AuthWorker(queue)),
         ))
+    }
+
+    pub(super) fn has_tls(&self) -> bool {
+        self.tls.is_some()
     }
 
     /// Returns `false` if `frame` is a login that has to wait because of earlier failures.

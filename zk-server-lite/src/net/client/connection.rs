@@ -17,8 +17,7 @@ use zk_proto::SessionId;
 use zk_proto::frame::{FrameDecoder, FrameError};
 
 use super::auth::{AuthProgress, AuthState, Authenticator};
-use crate::config::TlsMode;
-use crate::config::{Whitelist, Word};
+use crate::config::{ClientPort, TlsMode, Whitelist, Word};
 use crate::net::{TLS_ALERT, TLS_HANDSHAKE_RECORD};
 use crate::server::runtime::conn_handle::ConnHandle;
 use crate::server::runtime::disconnect_reason::DisconnectReason;
@@ -111,6 +110,8 @@ enum LoginDelay {
 pub(super) struct Connection {
     pub(super) handle: Arc<ConnHandle>,
     pending: Option<Box<PendingInput>>,
+    /// The port that accepted the connection, or `None` for an in-process one.
+    pub(super) port: Option<ClientPort>,
     /// Whether the port accepts TLS. `None` once the first byte has arrived.
     tls_mode: Option<TlsMode>,
     /// `None` unless a TLS handshake or a SASL login is in progress.
@@ -142,10 +143,15 @@ pub(super) struct Buffers {
 }
 
 impl Connection {
-    pub(super) fn new(handle: Arc<ConnHandle>, tls_mode: TlsMode) -> Self {
+    pub(super) fn new(
+        handle: Arc<ConnHandle>,
+        port: Option<ClientPort>,
+        tls_mode: TlsMode,
+    ) -> Self {
         Self {
             handle,
             pending: None,
+            port,
             tls_mode: Some(tls_mode),
             auth: None,
             login_delay: None,

@@ -6,6 +6,8 @@
 //! A connection is just a table entry with no task or timer, so idle sessions use little memory.
 //! For fairness, each connection is read at most once per iteration.
 
+mod port_changes;
+
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -18,11 +20,11 @@ use tokio::io::DuplexStream;
 use tokio::time::Instant;
 use zk_proto::SessionId;
 
-use super::accept::{is_connection_error, is_same_address, listen};
+use super::accept::is_connection_error;
 use super::auth::LOGIN_DELAY;
 use super::connection::{Buffers, Connection, Handlers, NextStep, Stage};
 use super::deadlines::DeadlineQueue;
-use crate::config::TlsMode;
+use crate::config::{ClientPort, TlsMode};
 use crate::engine::ConnId;
 use crate::net::descriptors;
 use crate::server::runtime::closed_port::Listener;
@@ -54,7 +56,7 @@ const WAKER: Token = Token(usize::MAX - 1);
 #[derive(Debug, Default)]
 pub(crate) struct PreparedPoller {
     poll: Option<Poll>,
-    listeners: Vec<(Listener, TlsMode)>,
+    listeners: Vec<(Listener, ClientPort)>,
     reserves_fds: bool,
 }
 
@@ -64,7 +66,7 @@ impl PreparedPoller {
     /// The poller accepts TCP connections on each of the `listeners`. If `reserves_fds` is set, it
     /// leaves some [file descriptors](descriptors) for the data directory.
     pub(crate) fn new(
-        mut listeners: Vec<(Listener, TlsMode)>,
+        mut listeners: Vec<(Listener, ClientPort)>,
         reserves_fds: bool,
     ) -> io::Result<(Self, PollWaker)> {
         let poll = Poll::new()?;
@@ -141,7 +143,7 @@ struct Poller<'a> {
     shared: &'a Arc<Shared>,
     handlers: Handlers,
     poll: Option<Poll>,
-    listeners: Vec<(Listener, TlsMode)>,
+    listeners: Vec<(Listener, ClientPort)>,
     reserves_fds: bool,
     /// Whether a listener may have a pending connection.
     accept_ready: bool,
@@ -198,7 +200,7 @@ impl Poller<'_> {
             return Err(ShuttingDown);
         }
         // A notification produces no `WAKER` event if the poller was awake.
-        self.move_client_port();
+        self.change_ports()?;
         self.enqueue_ready(events);
         self.process_ready()?;
         for pipe in std::mem::take(&mut self.pipes) {
@@ -206,53 +208,6 @@ impl Poller<'_> {
         }
         self.accept()?;
         self.close_timed_out()
-    }
-
-    /// Listens on the client address of a new configuration. Open connections are not affected.
-    fn move_client_port(&mut self) {
-        let Some(address) = self.shared.next_client_address.lock().take() else {
-            return;
-        };
-        let mut listeners = self.listeners.iter();
-        let Some(index) = listeners.position(|(_, mode)| *mode != TlsMode::Required) else {
-            return tracing::warn!(%address, "a plaintext client port opens only on restart");
-        };
-        let (Listener(socket, _), _) = &self.listeners[index];
-        let Ok(old) = socket.local_addr() else {
-            return;
-        };
-        if is_same_address(old, address) {
-            return;
-        }
-        // Close the old socket first, because only the host may have changed.
-        let (_, tls_mode) = self.listeners.remove(index);
-        for address in [address, old] {
-            let listener = listen(address, self.shared.config.backlog).and_then(|socket| {
-                let mut listener = Listener::new(socket, &self.shared.port_handover);
-                (self.socket_poll().registry()).register(
-                    &mut listener.0,
-                    LISTENER,
-                    Interest::READABLE,
-                )?;
-                Ok((listener.0.local_addr()?, listener))
-            });
-            match listener {
-                Ok((bound, listener)) => {
-                    tracing::info!(%address, "listening for clients after a reconfiguration");
-                    *self.shared.client_address.lock() = Some(bound);
-                    return self.listeners.insert(index, (listener, tls_mode));
-                }
-                Err(error) => tracing::error!(
-                    %address,
-                    %error,
-                    "failed to listen for clients; this server stays on {old} if it can. Correct \
-                     its server.N line with another reconfiguration before you restart it"
-                ),
-            }
-        }
-        self.shared
-            .shutdown
-            .fail(Failure::Listen(format!("cannot bind {address} or {old}")));
     }
 
     /// Returns how long the next poll may block, or `None` for no limit.
@@ -478,7 +433,7 @@ impl Poller<'_> {
     fn accept_from(&mut self, number: usize) -> Result<(), ShuttingDown> {
         let fd_limit = descriptors::FdLimit::current();
         for _ in 0..MAX_ACCEPTS_PER_POLL {
-            let (listener, tls_mode) = (&self.listeners[number].0, self.listeners[number].1);
+            let (listener, port) = (&self.listeners[number].0, self.listeners[number].1);
             if self.reserves_fds && !fd_limit.has_free_fd((&listener.0).into()) {
                 self.accept_later();
                 if self.should_log("file descriptor shortage") {
@@ -496,7 +451,7 @@ impl Poller<'_> {
                 Ok((stream, mut peer)) => {
                     // A dual-stack socket reports IPv4 peers as IPv4-mapped IPv6 addresses.
                     peer.set_ip(peer.ip().to_canonical());
-                    self.admit_socket(stream, peer, tls_mode)?;
+                    self.admit_socket(stream, peer, port)?;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
                 Err(error) if is_connection_error(&error) => {}
@@ -530,7 +485,7 @@ impl Poller<'_> {
         &mut self,
         mut stream: TcpStream,
         peer: SocketAddr,
-        tls_mode: TlsMode,
+        port: ClientPort,
     ) -> Result<(), ShuttingDown> {
         if self.shared.hooks.should_refuse_connection() {
             tracing::debug!(%peer, "refusing client connection because of an injected fault");
@@ -554,14 +509,14 @@ impl Poller<'_> {
             self.free_indices.push(index);
             return Ok(());
         }
-        self.admit(peer, index, Transport::Tcp(stream), tls_mode)
+        self.admit(peer, index, Transport::Tcp(stream), Some(port))
     }
 
     fn admit_pipe(&mut self, pipe: DuplexStream) -> Result<(), ShuttingDown> {
         let index = self.allocate_index();
         let peer = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
         let transport = Transport::pipe(pipe, Arc::clone(&self.shared.poll_waker), index);
-        self.admit(peer, index, transport, TlsMode::Off)?;
+        self.admit(peer, index, transport, None)?;
         // The pipe registers its waker on the first read, so queue the connection to be read.
         if let Some(Some(connection)) = self.connections.get_mut(index.0 as usize) {
             enqueue(&mut self.ready, connection, index);
@@ -574,13 +529,15 @@ impl Poller<'_> {
         peer: SocketAddr,
         index: PollerIndex,
         transport: Transport,
-        tls_mode: TlsMode,
+        port: Option<ClientPort>,
     ) -> Result<(), ShuttingDown> {
+        let security = &self.shared.config.security;
+        let tls_mode = port.map_or(TlsMode::Off, |port| security.tls_mode(port));
         match self.shared.add_connection(peer, index, transport)? {
             Ok(handle) => {
                 self.handshake_deadlines.add(index, handle.id);
                 if let Some(slot) = self.connections.get_mut(index.0 as usize) {
-                    *slot = Some(Connection::new(handle, tls_mode));
+                    *slot = Some(Connection::new(handle, port, tls_mode));
                 }
             }
             // Close without a response, as Apache ZooKeeper does.

@@ -11,10 +11,11 @@ use zk_auth::tls::{Side, TlsContext, explain};
 
 use super::streams::{Duplex, resolve};
 use crate::config::{EnsembleConfig, SecurityConfig};
-use crate::server::runtime::tls::blame;
+use crate::server::runtime::tls::SideSettings;
 
 /// Both sides of TLS handshakes with peers.
 pub(super) struct PeerTls {
+    /// The stores of the accepting side.
     context: TlsContext,
     acceptor: TlsAcceptor,
     connector: TlsConnector,
@@ -23,20 +24,33 @@ pub(super) struct PeerTls {
 
 impl PeerTls {
     pub(super) fn load(security: &SecurityConfig) -> Result<Self, String> {
-        let blame = |error| blame(security, "ssl.quorum.", &error);
-        let context = TlsContext::load(&security.quorum.tls).map_err(blame)?;
-        let acceptor = Arc::new(context.server_config().map_err(blame)?).into();
-        let connector = Arc::new(context.client_config().map_err(blame)?).into();
-        // Not an error, because the peers may have a different trust store.
-        if let Err(reason) = context.verify_own_certificate() {
+        let quorum = &security.quorum;
+        let [accepting, connecting] = [Side::Server, Side::Client].map(|side| {
+            SideSettings::new("ssl.quorum.", &quorum.tls, &quorum.one_sided_stores, side)
+        });
+        let context = accepting.load(security)?;
+        let outgoing = if connecting == accepting {
+            context.clone()
+        } else {
+            connecting.load(security)?
+        };
+        let acceptor = context.server_config();
+        let acceptor = acceptor.map_err(|error| accepting.blame(security, &error))?;
+        let connector = outgoing.client_config();
+        let connector = connector.map_err(|error| connecting.blame(security, &error))?;
+        // Not an error, because the peers may have different trust stores.
+        let verified = outgoing
+            .verify_certificate_of(&context, Side::Server)
+            .and_then(|()| context.verify_certificate_of(&outgoing, Side::Client));
+        if let Err(reason) = verified {
             tracing::warn!(
-                "peers with the same ssl.quorum.trustStore will reject this member's certificate: \
+                "peers with the same ssl.quorum trust stores will reject this member's certificate: \
                  {reason}"
             );
         }
         Ok(Self {
-            acceptor,
-            connector,
+            acceptor: Arc::new(acceptor).into(),
+            connector: Arc::new(connector).into(),
             context,
             verify_client_address: security.quorum.verify_client_address,
         })

@@ -32,6 +32,8 @@ pub(crate) enum DisconnectReason {
     CertificateRejected { kind: &'static str, reason: String },
     /// The client did not read its remaining replies in time while the connection was closing.
     LingerTimeout,
+    /// A reconfiguration has closed the port that the client connected to.
+    PortClosed,
     /// A connection limit was reached. `key` is the name of the setting that defines the limit.
     TooManyConnections { key: &'static str, limit: usize },
 }
@@ -132,6 +134,7 @@ impl DisconnectReason {
             }
             Self::TlsFailed(_) | Self::CertificateRejected { .. } => "TLS failed",
             Self::LingerTimeout => "timed out waiting for the client to read its final replies",
+            Self::PortClosed => "a reconfiguration has removed this port from the server.N line",
             Self::TooManyConnections { .. } => "too many connections",
         }
     }

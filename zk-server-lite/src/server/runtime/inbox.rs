@@ -1,8 +1,9 @@
 //! The queue of events that a member has received from its peers. It is used by both the TCP and
 //! in-memory transports.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
@@ -11,6 +12,7 @@ use zk_proto::Zxid;
 use zk_zab::QuorumConnId;
 
 use super::shutdown::Failure;
+use crate::config::ClientPort;
 use crate::engine::PeerEvent;
 use crate::state::Time;
 use crate::sync::Mutex;
@@ -27,11 +29,14 @@ const MAX_QUEUED_EVENTS: usize = 4096;
 /// and the learner resyncs once its disk has caught up.
 const MAX_UNWRITTEN_BYTES: usize = 256 << 20;
 
+/// The new address of each client port that changes, or `None` to close it.
+pub(crate) type PortChanges = BTreeMap<ClientPort, Option<SocketAddr>>;
+
 /// An item in a member's inbox.
 #[derive(Debug)]
 pub(crate) enum Incoming {
-    /// A reconfiguration has given this server a different client address.
-    ClientAddress(std::net::SocketAddr),
+    /// A reconfiguration has changed this server's client addresses.
+    PortChanges(PortChanges),
     /// An event to pass to the engine.
     Event(PeerEvent),
     /// A chunk of snapshot data. The leader sends these chunks after a SNAP packet.

@@ -51,7 +51,7 @@ pub(crate) async fn sync_watermark(files: Arc<Files>) {
 /// Purges periodically, like Apache ZooKeeper's `DatadirCleanupManager`. Startup has just purged.
 async fn purge(shared: &Shared, files: Arc<Files>) {
     let retain = shared.config.snap_retain_count;
-    let interval = Duration::from_secs(shared.config.purge_interval_hours.saturating_mul(3600));
+    let interval = shared.config.purge_interval;
     if !interval.is_zero() {
         let purge = move || files.purge(retain);
         run_periodically("purge", interval, shared.has_threads(), purge).await;

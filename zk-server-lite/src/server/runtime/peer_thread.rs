@@ -89,8 +89,8 @@ fn dispatch_incoming(
                             .push([Job::ReadLog(conn_id, last_zxid, allow_snapshot)]);
                         continue;
                     }
-                    Incoming::ClientAddress(address) => {
-                        *shared.next_client_address.lock() = Some(address);
+                    Incoming::PortChanges(changes) => {
+                        shared.port_changes.lock().extend(changes);
                         shared.poll_waker.wake();
                         continue;
                     }

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
 use zk_proto::quorum::ServerId;
-use zk_zab::{Member, Membership, RecoveredState, Role, Timeouts};
+use zk_zab::{Member, MemberConfig, Membership, RecoveredState, Role, Timeouts};
 
-use super::inbox::{Inbox, Incoming};
+use super::inbox::{Inbox, Incoming, PortChanges};
 use super::transport::PeerTransport;
 use crate::Secret;
-use crate::config::resolve_host;
+use crate::config::{ClientPort, resolve_host};
 use crate::engine::Command;
 use crate::state::Time;
 use crate::sync::Mutex;
@@ -40,6 +40,8 @@ pub(crate) struct QuorumIo {
     has_threads: bool,
     pub(crate) is_serving: watch::Sender<bool>,
     pub(crate) membership: Mutex<Membership>,
+    /// This server's line in the last configuration that listed it.
+    line: Mutex<Option<MemberConfig>>,
     pub(crate) is_read_only: watch::Sender<bool>,
 }
 
@@ -84,6 +86,7 @@ impl QuorumPeer {
             peer: self.clone(),
             is_serving: watch::Sender::new(false),
             membership: Mutex::new(self.membership.clone()),
+            line: Mutex::new(self.membership.member(self.id).cloned()),
             is_read_only: watch::Sender::new(false),
         }
     }
@@ -127,22 +130,25 @@ impl QuorumIo {
         }
     }
 
-    /// Records a membership change, and moves the client port if this server's line requires it.
+    /// Records a membership change, and makes the client ports follow this server's line.
     fn set_membership(&self, membership: &Membership) {
-        let client_address =
-            |membership: &Membership| membership.member(self.peer.id)?.client_address.clone();
-        let previous = std::mem::replace(&mut *self.membership.lock(), membership.clone());
-        let moved = client_address(membership)
-            .filter(|address| Some(address) != client_address(&previous).as_ref());
-        let Some((host, port)) = moved.filter(|_| self.has_threads) else {
+        self.membership.lock().clone_from(membership);
+        let Some(line) = membership.member(self.peer.id).cloned() else {
             return;
         };
+        let previous = self.line.lock().replace(line.clone());
+        let has_changed = |port: &ClientPort| {
+            port.address_in(&line) != previous.as_ref().and_then(|old| port.address_in(old))
+        };
+        let changed: Vec<_> = ClientPort::BOTH.into_iter().filter(has_changed).collect();
+        // A line without client addresses leaves the ports as they are.
+        if changed.is_empty() || !line.has_client_address() || !self.has_threads {
+            return;
+        }
         let inbox = Arc::clone(&self.inbox);
         // The lookup can block, and the caller holds the engine lock.
-        let lookup = std::thread::Builder::new().spawn(move || match resolve_host(&host, port) {
-            Some(address) => inbox.push(Incoming::ClientAddress(address)),
-            None => tracing::error!(host, "the new client host does not resolve"),
-        });
+        let lookup = std::thread::Builder::new()
+            .spawn(move || inbox.push(Incoming::PortChanges(resolve_ports(&line, &changed))));
         if let Err(error) = lookup {
             tracing::error!(%error, "failed to resolve the new client address; restart this server");
         }
@@ -203,4 +209,21 @@ impl QuorumIo {
         self.peer.transport.leave();
         self.inbox.close();
     }
+}
+
+/// Looks up the addresses of `ports` in `line`, and omits those that do not resolve. This can block.
+fn resolve_ports(line: &MemberConfig, ports: &[ClientPort]) -> PortChanges {
+    let mut changes = PortChanges::new();
+    for &port in ports {
+        let Some((host, number)) = port.address_in(line) else {
+            changes.insert(port, None);
+            continue;
+        };
+        if let Some(address) = resolve_host(host, *number) {
+            changes.insert(port, Some(address));
+        } else {
+            tracing::error!(host, "the new host of the {port} does not resolve");
+        }
+    }
+    changes
 }

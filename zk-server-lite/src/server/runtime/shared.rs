@@ -17,12 +17,13 @@ use super::clock::Clock;
 use super::closed_port::PortHandover;
 use super::conn_handle::{ConnHandle, FlushOutcome, Transport};
 use super::disconnect_reason::DisconnectReason;
+use super::inbox::PortChanges;
 use super::log_rate_limiter::LogRateLimiter;
 use super::log_writer::LogWriter;
 use super::poll_waker::{PollWaker, PollerIndex};
 use super::shutdown::{Failure, Shutdown, ShuttingDown};
 use crate::Secret;
-use crate::config::ServerConfig;
+use crate::config::{ClientPorts, ServerConfig};
 use crate::engine::{Budget, CloseReason, Command, ConnId, Database, Engine, PeerEvent};
 use crate::server::runtime::disk_watchdog::DiskWatchdog;
 use crate::server::runtime::hooks::Hooks;
@@ -97,10 +98,10 @@ pub(crate) struct Shared {
     deferred_ticket: AtomicU64,
     buffer_pool: Mutex<Vec<BytesMut>>,
     pub(crate) poll_waker: Arc<PollWaker>,
-    /// The address that the client port is bound to. A reconfiguration can change it.
-    pub(crate) client_address: Arc<Mutex<Option<SocketAddr>>>,
-    /// The address that the poller must move the client port to.
-    pub(crate) next_client_address: Mutex<Option<SocketAddr>>,
+    /// The addresses that the client ports are bound to. A reconfiguration can change them.
+    pub(crate) client_ports: Arc<Mutex<ClientPorts>>,
+    /// The changes that the poller has yet to make to them.
+    pub(crate) port_changes: Mutex<PortChanges>,
     pub(crate) port_handover: PortHandover,
     pub(crate) log: LogWriter,
     /// The data directory, if any. The reference is weak so that it does not keep the lock on it.
@@ -140,8 +141,8 @@ impl Shared {
             backlog_ready: Notify::new(),
             deferred_ticket: AtomicU64::new(0),
             poll_waker: Arc::new(poll_waker),
-            client_address: Arc::default(),
-            next_client_address: Mutex::default(),
+            client_ports: Arc::default(),
+            port_changes: Mutex::default(),
             port_handover: PortHandover::default(),
             buffer_pool: Mutex::default(),
             clock,

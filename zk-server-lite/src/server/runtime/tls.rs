@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use zk_auth::tls::rustls::{CertificateError, Error, ServerConfig, ServerConnection};
-use zk_auth::tls::{Setting, Side, TlsContext, TlsError, explain, subject};
+use zk_auth::tls::{Setting, Side, TlsContext, TlsError, TlsSettings, explain, subject};
 
 use super::handshake::{HandshakeFailure, HandshakeStep, Progress};
-use crate::config::SecurityConfig;
+use crate::config::{OneSidedStores, SecurityConfig};
 
 /// The maximum amount of plaintext to encrypt for one write, which bounds the buffered ciphertext.
 const MAX_WRITE_BYTES: usize = 64 << 10;
@@ -25,6 +25,55 @@ pub(crate) fn blame(config: &SecurityConfig, prefix: &str, error: &TlsError) -> 
     config.blame(&[prefix, suffix].concat(), error)
 }
 
+/// The TLS settings under a prefix, for one side of a connection.
+#[derive(PartialEq)]
+pub(crate) struct SideSettings {
+    prefix: &'static str,
+    settings: TlsSettings,
+    /// The setting that a one-sided store has replaced, and the start of that store's keys.
+    replaced: Option<(Setting, &'static str)>,
+}
+
+impl SideSettings {
+    /// As in Apache ZooKeeper, a one-sided store without a location leaves the shared one in use.
+    pub(crate) fn new(
+        prefix: &'static str,
+        shared: &TlsSettings,
+        stores: &OneSidedStores,
+        side: Side,
+    ) -> Self {
+        let mut settings = shared.clone();
+        let replaced = match side {
+            Side::Client if stores.client_key_store.location.is_some() => {
+                settings.key_store = stores.client_key_store.clone();
+                Some((Setting::KeyStore, "client."))
+            }
+            Side::Server if stores.server_trust_store.location.is_some() => {
+                settings.trust_store = stores.server_trust_store.clone();
+                Some((Setting::TrustStore, "server."))
+            }
+            _ => None,
+        };
+        Self {
+            prefix,
+            settings,
+            replaced,
+        }
+    }
+
+    pub(crate) fn load(&self, config: &SecurityConfig) -> Result<TlsContext, String> {
+        TlsContext::load(&self.settings).map_err(|error| self.blame(config, &error))
+    }
+
+    pub(crate) fn blame(&self, config: &SecurityConfig, error: &TlsError) -> String {
+        let infix = match self.replaced {
+            Some((setting, infix)) if setting == error.setting => infix,
+            _ => "",
+        };
+        blame(config, &[self.prefix, infix].concat(), error)
+    }
+}
+
 /// Performs the server's side of TLS handshakes.
 #[derive(Debug, Clone)]
 pub(crate) struct TlsAcceptor {
@@ -35,8 +84,10 @@ pub(crate) struct TlsAcceptor {
 
 impl TlsAcceptor {
     pub(crate) fn load(security: &SecurityConfig) -> Result<Self, String> {
-        let blame = |error| blame(security, "ssl.", &error);
-        let context = TlsContext::load(&security.tls).map_err(blame)?;
+        let stores = &security.one_sided_stores;
+        let settings = SideSettings::new("ssl.", &security.tls, stores, Side::Server);
+        let context = settings.load(security)?;
+        let blame = |error| settings.blame(security, &error);
         Ok(Self {
             config: Arc::new(context.server_config().map_err(blame)?),
             context,

@@ -18,12 +18,9 @@ pub(crate) struct TlsAcceptor(Infallible);
 
 impl TlsAcceptor {
     pub(crate) fn load(security: &SecurityConfig) -> Result<Self, String> {
-        let key = if security.lines.contains_key("secureClientPort") {
-            "secureClientPort"
-        } else {
-            "client.portUnification"
-        };
-        Err(security.blame(key, COMPILED_OUT))
+        let mut keys = ["secureClientPort", "client.portUnification"].into_iter();
+        let key = keys.find(|key| security.lines.contains_key(*key));
+        Err(security.blame(key.unwrap_or("ssl.keyStore.location"), COMPILED_OUT))
     }
 
     pub(crate) fn advance(

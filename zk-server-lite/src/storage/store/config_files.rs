@@ -17,7 +17,7 @@ use zk_proto::properties::{self, Property};
 use zk_proto::quorum::ServerId;
 use zk_zab::{MemberConfig, Membership, QuorumConfig};
 
-use crate::config::{UNLISTED_KEY, latin1, version_of};
+use crate::config::{ClientPort, UNLISTED_KEY, latin1, version_of};
 use crate::storage::format::{Disk, StorageError, exists, read_small_file};
 
 /// The file in the data directory that stands in for a `zoo.cfg` that cannot be replaced.
@@ -127,30 +127,32 @@ impl ConfigFiles {
 
         let listed = config.member(self.my_id);
         let previous = self.local.take().or_else(|| unlisted_line(&properties));
-        let has_client_port = listed.is_some_and(|member| member.client_address.is_some());
+        // A line with a client address replaces the keys of its ports, and of those that it drops.
+        let replacing = listed.filter(|line| line.has_client_address());
+        let lines = replacing
+            .into_iter()
+            .chain(replacing.and(previous.as_ref()));
+        let replaced: Vec<_> = lines
+            .flat_map(ports_of)
+            .flat_map(|(port, _)| port.keys())
+            .collect();
         let mut text = remove_lines(&old_text, &properties, |key| {
             let prefixes = ["server.", "group.", "weight.", UNLISTED_KEY];
             prefixes.iter().any(|prefix| key.starts_with(prefix))
                 || matches!(key, "dynamicConfigFile" | "peerType")
-                || has_client_port && matches!(key, "clientPort" | "clientPortAddress")
+                || replaced.contains(&key)
         });
         // Keep what this server needs to start again, but the new configuration lacks.
+        let is_port = |property| matches!(key(property), "clientPort" | "secureClientPort");
         match (listed, &previous) {
             (None, Some(local)) => {
                 text += &format!("{UNLISTED_KEY}{}={local}\n", local.id);
             }
-            (
-                Some(_),
-                Some(MemberConfig {
-                    client_address: Some((host, port)),
-                    ..
-                }),
-            ) if !has_client_port
-                && properties.iter().all(|property| {
-                    !matches!(key(property), "clientPort" | "secureClientPort")
-                }) =>
-            {
-                text += &format!("clientPort={port}\nclientPortAddress={host}\n");
+            (Some(_), Some(local)) if replacing.is_none() && !properties.iter().any(is_port) => {
+                for (port, (host, number)) in ports_of(local) {
+                    let [port_key, host_key] = port.keys();
+                    text += &format!("{port_key}={number}\n{host_key}={host}\n");
+                }
             }
             _ => {}
         }
@@ -249,6 +251,12 @@ impl ConfigFiles {
 fn key(property: &Property) -> &str {
     let key = &property.key;
     key.strip_prefix("zookeeper.").unwrap_or(key)
+}
+
+/// Returns the client ports that `line` has an address for.
+fn ports_of(line: &MemberConfig) -> impl Iterator<Item = (ClientPort, &(String, u16))> {
+    let ports = ClientPort::BOTH.into_iter();
+    ports.filter_map(|port| Some((port, port.address_in(line)?)))
 }
 
 fn unlisted_line(properties: &[Property]) -> Option<MemberConfig> {
@@ -367,6 +375,33 @@ mod tests {
                 .set_committed(&"server.1=a:1:2\nversion=7".parse().unwrap())
                 .unwrap();
             assert_eq!(files.read(path).unwrap().contains("clientPort=3"), is_kept);
+        }
+    }
+
+    #[test]
+    fn line_replaces_the_keys_of_the_ports_that_it_has_or_drops() {
+        let both = "clientPort=3\nsecureClientPort=4\n";
+        for (settings, old, new, kept) in [
+            (both, "", ";3;4", ""),
+            (both, "", ";;4", "clientPort=3\n"),
+            (both, ";3", ";3", "secureClientPort=4\n"),
+            (both, ";3", ";;4", ""),
+            ("", ";3;4", ";;4", ""),
+            (
+                "",
+                ";;b:4",
+                "",
+                "secureClientPort=4\nsecureClientPortAddress=b\n",
+            ),
+        ] {
+            let (disk, path) = (MemoryDisk::new(), Path::new("/conf/zoo.cfg"));
+            disk.create_dir(Path::new("/conf")).unwrap();
+            disk.put(path, settings.as_bytes());
+            let parse = |fields| format!("server.1=a:1:2{fields}").parse::<QuorumConfig>();
+            let mut files = open(&disk, &mut parse(old).unwrap().into());
+            files.set_committed(&parse(new).unwrap()).unwrap();
+            let expected = format!("{kept}dynamicConfigFile=/conf/zoo.cfg.dynamic.0\n");
+            assert_eq!(files.read(path).unwrap(), expected, "{old} to {new}");
         }
     }
 }

@@ -229,7 +229,7 @@ impl Store {
             },
             extended_types: config.extended_types,
             trust_empty: config.trust_empty,
-            retain_count: (config.purge_interval_hours > 0).then_some(config.snap_retain_count),
+            retain_count: (!config.purge_interval.is_zero()).then_some(config.snap_retain_count),
             policy: SnapshotPolicy::new(config),
             epochs: None,
             config_files: None,

@@ -11,7 +11,7 @@ use zk_zab::{MemberConfig, Membership, QuorumConfig, Timeouts};
 
 use super::{MemberSlot, MemberState, ZkEnsemble};
 use crate::Secret;
-use crate::config::ServerConfig;
+use crate::config::{ServerConfig, TlsMode};
 use crate::net::client::accept::connectable;
 use crate::server::runtime::clock::TimeSource;
 use crate::server::runtime::quorum_peer::QuorumPeer;
@@ -321,9 +321,14 @@ impl ZkEnsemble {
         let port = self.template.server.bind_port()?;
         let address = port.as_ref().map(TcpListener::local_addr).transpose();
         let address = address.map_err(StartError::system("get a member's client address"))?;
-        line.client_address = address
+        let address = address
             .map(connectable)
             .map(|address| (address.ip().to_string(), address.port()));
+        if self.template.server.config.security.client_tls == TlsMode::Required {
+            line.secure_client_address = address;
+        } else {
+            line.client_address = address;
+        }
         Ok((line, port))
     }
 

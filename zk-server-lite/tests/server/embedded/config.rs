@@ -47,6 +47,7 @@ in_every_mode! {
     create_fails_when_hard_quota_is_exceeded_and_enforcement_is_enabled,
     auth_settings_can_bypass_acls_or_disable_digest_auth,
     global_outstanding_limit_throttles_writes,
+    multi_read_max_ops_limits_the_reads_in_one_request,
     watcher_is_disconnected_when_max_unsent_bytes_is_exceeded #[ignore = "slow"],
     container_settings_control_cleanup_of_empty_containers,
 }
@@ -480,6 +481,15 @@ fn auth_settings_can_bypass_acls_or_disable_digest_auth(mode: Mode) {
     let (_server, mut client) = TestServer::new(mode, line).into_client();
     assert_eq!(client.log_in("a:b"), Some(ErrorCode::AUTH_FAILED));
     client.expect_closed();
+}
+
+fn multi_read_max_ops_limits_the_reads_in_one_request(mode: Mode) {
+    let (_server, mut client) = TestServer::new(mode, "multiRead.maxOps=2").into_client();
+    for (count, expected) in [(3, ErrorCode::BAD_ARGUMENTS), (2, ErrorCode::OK)] {
+        let ops = vec![MultiOp::GetData(request::read("/", false)); count];
+        let code = client.code(OpCode::MULTI_READ, &MultiRequest { ops });
+        assert_eq!(code, expected, "{count}");
+    }
 }
 
 fn global_outstanding_limit_throttles_writes(mode: Mode) {

@@ -6,6 +6,7 @@
 use std::path::Path;
 use std::sync::Arc;
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use testkit::raw::RawConnection;
 use testkit::wait::wait_until;
@@ -46,7 +47,7 @@ fn start(
         .configure(|config| {
             config.pre_alloc_kb = 0;
             config.snap_count = snap_count;
-            config.purge_interval_hours = retain.is_some().into();
+            config.purge_interval = Duration::from_hours(retain.is_some().into());
             config.snap_retain_count = retain.unwrap_or(3);
         })
         .on_disk(Arc::new(disk.clone()));

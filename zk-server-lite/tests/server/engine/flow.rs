@@ -157,6 +157,7 @@ fn oversized_reply_is_rejected_before_it_is_fully_built(mode: Mode) {
     let mut harness = Harness::start_with(mode, |config| {
         config.max_unsent_bytes = 200_000;
         config.max_txn_bytes = 150_000;
+        config.multi_read_max_ops = 0;
     });
     let mut client = harness.connect();
     harness.create(&mut client, "/a", &"x".repeat(60_000), 0);

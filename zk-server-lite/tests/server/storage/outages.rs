@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::BytesMut;
 use zk_proto::Zxid;
@@ -238,7 +239,7 @@ fn autopurge_makes_room_before_the_first_write() {
         disk.put(Path::new(&format!("/version-2/snapshot.{name}")), &snapshot);
     }
     disk.set_capacity(Some(used_bytes(&disk, "")));
-    config.purge_interval_hours = 1;
+    config.purge_interval = Duration::from_hours(1);
     let opened = Store::open_member(Arc::new(disk.clone()), Path::new("/"), &config);
     let mut store = opened.unwrap().0;
     store.write(begin_epoch(4)).unwrap();
@@ -257,7 +258,8 @@ fn purge_at_startup_keeps_the_only_valid_snapshot() {
         for name in ["200000001", "200000002", "300000001"] {
             disk.put(Path::new(&format!("/version-2/snapshot.{name}")), &corrupt);
         }
-        (config.purge_interval_hours, config.snap_retain_count) = (1, retain);
+        config.purge_interval = Duration::from_hours(1);
+        config.snap_retain_count = retain;
         Store::open_member(Arc::new(disk.clone()), Path::new("/"), &config).unwrap();
         assert!(disk.content(valid).is_some(), "retaining {retain}");
     }
@@ -274,7 +276,7 @@ fn first_start_on_files_of_apache_can_purge() {
             &snapshot,
         );
     }
-    config.purge_interval_hours = 1;
+    config.purge_interval = Duration::from_hours(1);
     let opened = Store::open_member(Arc::new(disk.clone()), Path::new("/"), &config);
     assert_eq!(last_zxid(&opened.unwrap().2), Zxid::new(1, 6));
     assert_eq!(disk.content(Path::new("/version-2/log.100000002")), None);
@@ -314,7 +316,7 @@ fn snapshot_install_purges_the_displaced_history_only_up_to_a_valid_snapshot() {
         let mut newest = disk.content(Path::new("/version-2/snapshot.0")).unwrap();
         newest[0] ^= u8::from(is_corrupt);
         disk.put(Path::new("/version-2/snapshot.300000001"), &newest);
-        config.purge_interval_hours = 1;
+        config.purge_interval = Duration::from_hours(1);
         let opened = Store::open_member(Arc::new(disk.clone()), Path::new("/"), &config);
         let mut store = opened.unwrap().0;
         // Too small for the whole history.

@@ -104,6 +104,9 @@ fn odd_directory_is_refused() {
         r"/d\u00e4ta",
         r"/a\\b",
         "/a b",
+        "//host/c$/zk",
+        "/zk$",
+        "/zk$1",
     ] {
         let (config, warnings) = read_bytes(format!("clientPort=1\ndataDir={value}").as_bytes());
         assert!(config.is_ok() && warnings.is_empty(), "{value}");
@@ -138,8 +141,8 @@ fn flags_without_a_file_keep_all_client_ports_on_the_given_host() {
     assert_eq!(config.client_address, Some(address));
     assert_eq!(config.security.secure_address, Some(with_port(address, 6)));
     assert_eq!(
-        (config.purge_interval_hours, config.snap_retain_count),
-        (1, 3)
+        (config.purge_interval, config.snap_retain_count),
+        (Duration::from_hours(1), 3)
     );
     assert!(from_flags(Path::new("~/zk"), address, &[]).config.is_err());
 }

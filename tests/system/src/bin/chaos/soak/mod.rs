@@ -239,8 +239,8 @@ impl Soak {
         .await
     }
 
-    /// Runs the server's purge from outside, as `zkCleanup.sh` does, because the shortest
-    /// `autopurge.purgeInterval` is an hour.
+    /// Runs the server's purge from outside, as `zkCleanup.sh` does, so that each sample follows a
+    /// purge.
     async fn purge(&self) -> Result<(), String> {
         for server in self.members.servers() {
             let dir = server.data_dir().join(VERSION_DIR);
