@@ -218,7 +218,9 @@ impl ClientExchange for Client {
         // With `allowSaslFailedClients`, a server reports a failure as a null token.
         let token = token.ok_or_else(|| {
             SaslError::Rejected(
-                "the server rejected the SASL login; check the user name and password".to_owned(),
+                "the server rejected the SASL login; check the user name and password. ZooKeeper \
+                 3.10 rejects every password unless it has fips-mode=false"
+                    .to_owned(),
             )
         })?;
         let fields = Directives::parse(token);

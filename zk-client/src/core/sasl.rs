@@ -50,7 +50,8 @@ impl<S: ReplyTo> SessionCore<S> {
             ErrorCode::AUTH_FAILED | ErrorCode::SESSION_CLOSED_REQUIRE_SASL_AUTH => {
                 Err(LoginError::Rejected(
                     "the server rejected the SASL login; check the user name and password or the \
-                     keytab, and that the server uses the same mechanism; its log has the cause"
+                     keytab, and that the server uses the same mechanism; its log has the cause. \
+                     ZooKeeper 3.10 rejects every password unless it has fips-mode=false"
                         .to_owned(),
                 ))
             }

@@ -177,6 +177,7 @@ async fn rejected_or_missing_credentials_terminate_the_client() {
         let text = format!("{error} {error:?}");
         assert!(matches!(error.kind(), ErrorKind::AuthFailed), "{text}");
         assert!(text.contains("check the user name and password") && !text.contains("hunter2"));
+        assert!(text.contains("fips-mode=false"), "{text}");
     }
     let anonymous = Client::connect(server.connect_string()).await.unwrap();
     let error = anonymous.get_data("/").await.unwrap_err();
