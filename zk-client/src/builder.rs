@@ -131,7 +131,7 @@ pub struct ClientBuilder {
     max_in_flight: usize,
     reconnect_jitter: Duration,
     seed: Option<u64>,
-    connector: Connector,
+    pub(crate) connector: Connector,
     sasl: Option<Result<Sasl, ConfigError>>,
     retries: RetryMode,
     without_containers: bool,
@@ -526,9 +526,9 @@ impl ClientBuilder {
     ///
     /// This replaces any previously set [`connector`](Self::connector).
     ///
-    /// [`follow_ensemble`](Self::follow_ensemble) uses only the plaintext ports in the ensemble
-    /// configuration. To combine it with TLS, the servers must also accept TLS on those ports
-    /// (`client.portUnification=true`).
+    /// [`follow_ensemble`](Self::follow_ensemble) then follows the
+    /// [secure addresses](Host::secure_from_ensemble_config). Unless every server has one, it keeps
+    /// the server list and logs one warning.
     #[cfg(feature = "rustls-no-provider")]
     #[doc(alias("secureClientPort", "zookeeper.client.secure"))]
     pub fn tls(mut self, config: impl Into<Arc<tokio_rustls::rustls::ClientConfig>>) -> Self {
@@ -787,6 +787,7 @@ impl ClientBuilder {
             guards,
         };
         let core = SessionCore::new(Time(0), config);
+        let uses_tls = self.connector.uses_tls();
         let driver = Driver::new(core, hosts, self.connector, sasl, channels);
         let (done_sender, done) = oneshot::channel::<()>();
         let session = async move {
@@ -799,7 +800,7 @@ impl ClientBuilder {
         let weak_client = tracker_client.clone();
         let ensemble_tracker = async move {
             if follow_ensemble {
-                ensemble::follow(tracker_client).await;
+                ensemble::follow(tracker_client, uses_tls).await;
             }
             std::future::pending::<()>().await;
         };

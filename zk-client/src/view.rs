@@ -44,6 +44,7 @@ pub(crate) struct View {
     pub(crate) chroot_len: usize,
     pub(crate) retries: RetryMode,
     pub(crate) default_data: Option<Bytes>,
+    pub(crate) writes_empty_as_null: bool,
     /// Whether persistent nodes are created in place of container nodes.
     pub(crate) without_containers: bool,
     pub(crate) acl: Option<AclRule>,
@@ -114,13 +115,16 @@ impl View {
         }
     }
 
-    /// Converts data to its stored form, compressing it if gzip is enabled.
-    pub(crate) fn encode_data(&self, data: &Bytes) -> Bytes {
+    /// Converts data to its stored form, compressing it if gzip is enabled. `None` stands for null.
+    pub(crate) fn encode_data(&self, data: &Bytes) -> Option<Bytes> {
+        if self.writes_empty_as_null && data.is_empty() {
+            return None;
+        }
         #[cfg(feature = "gzip")]
         if self.gzip.is_some() {
-            return crate::gzip::compress(data);
+            return Some(crate::gzip::compress(data));
         }
-        data.clone()
+        Some(data.clone())
     }
 
     /// Converts stored data to its original form, decompressing it if gzip is enabled.

@@ -1,9 +1,13 @@
 //! Tests that an oversized request or reply fails without dropping the connection.
 
+use std::time::Duration;
+
 use testkit::options::Options;
 use tests::server::TestServer;
 use tests::session_fixture::retrying;
-use zk_client::{Client, ClientBuilder, CreateMode, Error, ErrorKind, Outcome, SessionState};
+use zk_client::{
+    Client, ClientBuilder, CreateMode, Error, ErrorCode, ErrorKind, Outcome, SessionState,
+};
 
 /// The server's default `jute.maxbuffer`.
 const MAX_REQUEST_BYTES: usize = 0xf_ffff;
@@ -164,4 +168,28 @@ async fn error_mentions_jute_maxbuffer_if_large_request_causes_disconnect() {
     }
     limited.delete(&root).with_children().await.unwrap();
     assert_eq!(close_and_count_disconnects(&limited, states).await, 0);
+}
+
+#[tokio::test]
+async fn multi_read_with_too_many_reads_is_refused() {
+    let configured = Options::default().set("multiRead.maxOps", 10);
+    for (options, limit) in [(Options::default(), 1_000), (configured, 10)] {
+        let target = TestServer::start(options).await;
+        // The releases of the 3.8 and 3.9 lines with this limit are not available for tests.
+        if target.kind().is_apache_before([3, 10, 0]) {
+            return;
+        }
+        let client = target.client(Duration::from_secs(10)).await;
+        let read = async |count| {
+            let mut reads = client.multi_read();
+            for _ in 0..count {
+                reads.get_data("/");
+            }
+            reads.commit().await
+        };
+        read(limit).await.unwrap();
+        let error = read(limit + 1).await.unwrap_err();
+        assert_eq!(error.code(), Some(ErrorCode::BAD_ARGUMENTS));
+        assert!(error.to_string().ends_with("split it"), "{error}");
+    }
 }

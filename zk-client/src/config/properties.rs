@@ -13,7 +13,7 @@ use zk_auth::text_file::read as read_file;
 use zk_proto::properties::{Property, parse};
 
 use super::{SaslConfig, TlsConfig, TlsVersion, parse_bool, parse_list};
-use crate::security::ConfigError;
+use crate::security::{ConfigError, Password};
 
 /// The settings parsed from a properties file.
 #[derive(Debug)]
@@ -22,12 +22,21 @@ struct Settings {
     /// Whether the file sets any `zookeeper.ssl.*` property.
     has_ssl_properties: bool,
     tls: TlsConfig,
+    /// The `zookeeper.ssl.client.keyStore.*` properties, which take precedence if they name a file.
+    client_key_store: KeyStore,
     require_crl: bool,
     enabled_protocols: Option<Vec<TlsVersion>>,
     is_sasl_enabled: Option<bool>,
     sasl: SaslConfig,
     server_realm: Option<String>,
     canonicalize_host: bool,
+}
+
+#[derive(Debug, Default)]
+struct KeyStore {
+    location: Option<PathBuf>,
+    password: Option<Password>,
+    password_file: Option<PathBuf>,
 }
 
 /// Reads `file`, and returns its TLS settings and its SASL settings merged into `sasl`.
@@ -43,6 +52,7 @@ pub(super) fn read(
         is_secure: None,
         has_ssl_properties: false,
         tls: TlsConfig::new(""),
+        client_key_store: KeyStore::default(),
         require_crl: false,
         enabled_protocols: None,
         is_sasl_enabled: None,
@@ -71,7 +81,7 @@ impl Settings {
         }
         let text = Some(value.to_owned()).filter(|value| !value.is_empty());
         let path = text.clone().map(PathBuf::from);
-        let password = text.clone().map(Into::into);
+        let password = text.clone().map(Password::from);
         let key = property.key.as_str();
         let tls = &mut self.tls;
         let sasl = &mut self.sasl;
@@ -84,8 +94,20 @@ impl Settings {
             "zookeeper.ssl.trustStore.location" => tls.ca_file = value.into(),
             "zookeeper.ssl.trustStore.password" => tls.ca_password = password,
             "zookeeper.ssl.trustStore.passwordPath" => tls.ca_password_file = path,
+            "zookeeper.ssl.client.keyStore.location" => self.client_key_store.location = path,
+            "zookeeper.ssl.client.keyStore.password" => self.client_key_store.password = password,
+            "zookeeper.ssl.client.keyStore.passwordPath" => {
+                self.client_key_store.password_file = path;
+            }
+            // These only verify incoming connections, so the Java client ignores them too.
+            "zookeeper.ssl.server.trustStore.location"
+            | "zookeeper.ssl.server.trustStore.password"
+            | "zookeeper.ssl.server.trustStore.passwordPath"
+            | "zookeeper.ssl.server.trustStore.type" => {}
             // The format is detected from the contents.
-            "zookeeper.ssl.keyStore.type" | "zookeeper.ssl.trustStore.type" => {
+            "zookeeper.ssl.keyStore.type"
+            | "zookeeper.ssl.client.keyStore.type"
+            | "zookeeper.ssl.trustStore.type" => {
                 if !["", "JKS", "PKCS12", "PEM"].contains(&&*value.to_ascii_uppercase()) {
                     return Err("unsupported store type; expected JKS, PKCS12 or PEM");
                 }
@@ -155,7 +177,12 @@ impl Settings {
         Ok(Some(sasl))
     }
 
-    fn into_tls_config(self) -> Result<Option<TlsConfig>, &'static str> {
+    fn into_tls_config(mut self) -> Result<Option<TlsConfig>, &'static str> {
+        if self.client_key_store.location.is_some() {
+            self.tls.cert_file = self.client_key_store.location;
+            self.tls.key_password = self.client_key_store.password;
+            self.tls.key_password_file = self.client_key_store.password_file;
+        }
         match self.is_secure {
             None if self.has_ssl_properties => Err(
                 "zookeeper.ssl.* properties are set, but TLS is not enabled; add \

@@ -41,6 +41,11 @@ impl fmt::Debug for Connector {
 }
 
 impl Connector {
+    /// Returns whether this is the built-in TLS transport.
+    pub(crate) fn uses_tls(&self) -> bool {
+        !matches!(self, Self::Tcp | Self::Custom(_))
+    }
+
     pub(crate) fn custom<F, Fut, T>(connect: F) -> Self
     where
         F: Fn(Host) -> Fut + Send + Sync + 'static,

@@ -164,6 +164,10 @@ fn fmt_server_error(f: &mut fmt::Formatter<'_>, error: &Error, code: ErrorCode) 
             "the new membership is invalid (BadArguments); each member needs unique addresses in \
              the form server.4=host:2888:3888;2181, and enough voters must remain"
         }
+        (ErrorCode::BAD_ARGUMENTS, OpCode::MULTI_READ) => {
+            "the batch exceeds a limit of the server (BadArguments), by default 1,000 reads or a \
+             reply of 64 MiB; split it"
+        }
         (ErrorCode::BAD_ARGUMENTS, _) => {
             "the server rejected an argument of the request (BadArguments); check the server log \
              for details"

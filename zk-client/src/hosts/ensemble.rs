@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use zk_proto::SessionId;
+use zk_proto::quorum::MemberConfig;
 
 use crate::__private::ClientExt as _;
 use crate::client::{Client, WeakClient};
@@ -96,15 +97,16 @@ impl Client {
 }
 
 impl Host {
-    /// Extracts the client addresses from an ensemble configuration.
+    /// Extracts the plaintext client addresses from an ensemble configuration.
     ///
     /// `config` is the text returned by [`get_config`](Client::get_config). It contains one line
     /// per server, such as `server.1=host:2888:3888:participant;clientHost:2181`. Servers without a
-    /// client address are skipped. A secure address after a second `;` is ignored.
+    /// plaintext address are skipped.
     ///
     /// Returns an empty list if `0.0.0.0` is the only address given for one of the servers. Servers
     /// often list themselves this way in their own configuration files. A client that used this
-    /// address would connect to its own host instead of the server.
+    /// address would connect to its own host instead of the server. The list is also empty if a
+    /// server's line cannot be parsed.
     ///
     /// ```
     /// let config = "server.1=zk1:2888:3888:participant;0.0.0.0:2181\nversion=0";
@@ -114,36 +116,53 @@ impl Host {
     #[must_use]
     #[doc(alias("getClientConfigStr", "configToConnectionString"))]
     pub fn from_ensemble_config(config: &str) -> Vec<Self> {
-        let members = config.lines().filter_map(|line| {
-            let (key, member) = line.split_once('=')?;
-            key.trim().strip_prefix("server.")?;
-            let mut fields = member.split(';');
-            let addresses = fields.next()?;
-            let client = fields.next()?;
-            // A bare port means that the server listens on all interfaces.
-            let (name, port) = match client.trim().rsplit_once(':') {
-                Some((name, port)) => (name, port),
-                None => ("0.0.0.0", client.trim()),
-            };
-            let port = port.parse().ok().filter(|port| *port != 0)?;
-            let name = strip_brackets(name);
-            let name = if is_wildcard(name) {
-                member_host(addresses)?
-            } else {
-                name
-            };
-            (!name.is_empty()).then(|| Self {
-                name: name.to_owned(),
-                port,
-            })
-        });
-        let hosts: Vec<_> = members.collect();
-        if hosts.iter().any(|host| is_wildcard(&host.name)) {
-            Vec::new()
-        } else {
-            hosts
-        }
+        let addresses = client_addresses(config, |member| &member.client_address);
+        addresses.into_iter().flatten().flatten().collect()
     }
+
+    /// Like [`from_ensemble_config`](Self::from_ensemble_config), for the addresses that require
+    /// TLS. Since ZooKeeper 3.10, they can follow a second `;`.
+    ///
+    /// Returns an empty list unless every server has a secure address. A server without one may
+    /// still accept TLS, on a port that only its `zoo.cfg` names.
+    ///
+    /// ```
+    /// let config = "server.1=zk1:2888:3888:participant;;0.0.0.0:2281\nversion=0";
+    /// let hosts = zk_client::Host::secure_from_ensemble_config(config);
+    /// assert_eq!(hosts[0].to_string(), "zk1:2281");
+    /// ```
+    #[must_use]
+    pub fn secure_from_ensemble_config(config: &str) -> Vec<Self> {
+        let addresses = client_addresses(config, |member| &member.secure_client_address);
+        let hosts = addresses.and_then(|addresses| addresses.into_iter().collect());
+        hosts.unwrap_or_default()
+    }
+}
+
+/// Returns one `field` of each server, or `None` if a line is malformed or has no usable host.
+fn client_addresses(
+    config: &str,
+    field: fn(&MemberConfig) -> &Option<(String, u16)>,
+) -> Option<Vec<Option<Host>>> {
+    let mut hosts = Vec::new();
+    for (key, line) in config.lines().filter_map(|line| line.split_once('=')) {
+        let Some(id) = key.trim().strip_prefix("server.") else {
+            continue;
+        };
+        let member = MemberConfig::parse(id.parse().ok()?, line.trim())?;
+        let Some((name, port @ 1..)) = field(&member) else {
+            hosts.push(None);
+            continue;
+        };
+        // A server that listens on all interfaces can be reached at the host that its peers use.
+        let mut names = [name, &member.host].into_iter();
+        let name = names.find(|name| !name.is_empty() && !is_wildcard(name))?;
+        hosts.push(Some(Host {
+            name: name.clone(),
+            port: *port,
+        }));
+    }
+    Some(hosts)
 }
 
 fn is_wildcard(name: &str) -> bool {
@@ -191,28 +210,12 @@ impl SeenConfigs {
     }
 }
 
-/// Returns the host part of a server's first quorum address.
-fn member_host(addresses: &str) -> Option<&str> {
-    let first = addresses.split('|').next()?.trim();
-    match first.strip_prefix('[') {
-        Some(rest) => rest.split(']').next(),
-        None => first.split(':').next(),
-    }
-}
-
-/// Removes the brackets around an IPv6 address, if any.
-fn strip_brackets(name: &str) -> &str {
-    let inner = name
-        .strip_prefix('[')
-        .and_then(|name| name.strip_suffix(']'));
-    inner.unwrap_or(name)
-}
-
 /// Keeps the client's server list in sync with the ensemble configuration until the client closes.
 ///
 /// The configuration is reread after every reconnect. Without dynamic reconfiguration, each server
 /// has its own copy, which can change on restart without triggering a watch.
-pub(crate) async fn follow(client: WeakClient) {
+pub(crate) async fn follow(client: WeakClient, uses_tls: bool) {
+    let mut has_warned = false;
     let mut seen = SeenConfigs::default();
     let backoff = BoundedExponentialBackoff::new(BASE_BACKOFF, MAX_BACKOFF, u32::MAX);
     let mut failures = 0u32;
@@ -229,8 +232,20 @@ pub(crate) async fn follow(client: WeakClient) {
         let changed = match read {
             Ok((config, changed)) => {
                 let config = String::from_utf8_lossy(&config.data);
-                let hosts = Host::from_ensemble_config(&config);
-                if hosts.is_empty() {
+                let hosts = if uses_tls {
+                    Host::secure_from_ensemble_config(&config)
+                } else {
+                    Host::from_ensemble_config(&config)
+                };
+                // A standalone server has an empty configuration.
+                if hosts.is_empty() && uses_tls && !config.is_empty() && !has_warned {
+                    has_warned = true;
+                    tracing::warn!(
+                        "keeping the server list despite follow_ensemble, because this client uses \
+                         TLS and not every server.N line has a secure address; list all servers in \
+                         the connect string"
+                    );
+                } else if hosts.is_empty() {
                     tracing::debug!(
                         "ensemble configuration has no usable client addresses; keeping the \
                          current server list"
@@ -291,11 +306,27 @@ mod tests {
             ("server.1=a:2888:3888:participant\nversion=0", ""),
             ("server.1=a:1:2;x:0\nserver.2=a:1:2;\ngroup.1=1:2;3", ""),
             ("", ""),
+            // A client must not lose the server whose line it does not understand.
+            ("server.1=a:1:2;3\nserver.2=b:1:2;3;4;5", ""),
         ] {
             let hosts: Vec<_> = Host::from_ensemble_config(config)
                 .iter()
                 .map(Host::to_string)
                 .collect();
+            assert_eq!(hosts.join(" "), expected, "{config}");
+        }
+    }
+
+    #[test]
+    fn secure_addresses_are_used_only_if_every_server_has_one() {
+        for (config, expected) in [
+            ("server.1=a:1:2;3;4\nserver.2=b:1:2;;c:5", "a:4 c:5"),
+            ("server.1=a:1:2;3;4\nserver.2=b:1:2;3", ""),
+            ("server.1=a:1:2;3;4\nserver.2=0.0.0.0:1:2;;4", ""),
+            ("", ""),
+        ] {
+            let hosts = Host::secure_from_ensemble_config(config);
+            let hosts: Vec<_> = hosts.iter().map(Host::to_string).collect();
             assert_eq!(hosts.join(" "), expected, "{config}");
         }
     }

@@ -104,13 +104,12 @@ impl CheckedOptions {
     /// Returns the opcode for the create mode. Modes other than container and TTL use `create2`,
     /// whose reply includes the `Stat`.
     pub(crate) fn opcode(&self) -> OpCode {
-        self.request(Ustring::null(), Bytes::new()).op()
+        self.request(Ustring::null(), None).op()
     }
 
     /// Builds the request body for [`opcode`](Self::opcode). The body can be sent alone or as part
     /// of a multi.
-    pub(crate) fn request<'p>(&self, path: Ustring<'p>, data: Bytes) -> MultiOp<'p> {
-        let data = Some(data);
+    pub(crate) fn request<'p>(&self, path: Ustring<'p>, data: Option<Bytes>) -> MultiOp<'p> {
         let acl = Some(self.acl.clone());
         let flags = self.mode.flags();
         match (self.ttl_ms, self.mode) {

@@ -155,6 +155,14 @@ impl<'a> GetData<'a> {
         ))?;
         node.decoded_for(self.client, path.client_path())
     }
+
+    /// Returns the data as it is stored, or `None` if that is null.
+    pub(crate) async fn send_nullable(self) -> Result<Option<Bytes>, Error> {
+        let path = ViewPath::new(self.client, OpCode::GET_DATA, self.path)?;
+        let call = Call::read(self.client, OpCode::GET_DATA, Some(&path));
+        let reply = await_reply!(self.client, call.send(&path.unwatched_request()));
+        Ok(reply.decode::<GetDataResponse>("GetDataResponse")?.data)
+    }
 }
 
 pin_project! {
@@ -245,7 +253,7 @@ impl<'a> SetData<'a> {
         loop {
             let request = SetDataRequest {
                 path: path.server_path().into(),
-                data: Some(data.clone()),
+                data: data.clone(),
                 version: self.version,
             };
             let error = match call.send_once(&budget, &request).await {
@@ -254,6 +262,7 @@ impl<'a> SetData<'a> {
             };
             maybe_applied |= error.outcome() == Outcome::Unknown;
             if maybe_applied && self.idempotent && error.is_bad_version() {
+                let data = data.unwrap_or_default();
                 return self.check_own_write(&path, &data, &mut budget, error).await;
             }
             if let Err(error) = budget.backoff(error, retry_when).await {

@@ -151,7 +151,7 @@ impl PendingOp {
             }),
             OpKind::SetData => MultiOp::SetData(SetDataRequest {
                 path: server_path,
-                data: Some(data),
+                data,
                 version,
             }),
             OpKind::Check => MultiOp::Check(CheckVersionRequest {

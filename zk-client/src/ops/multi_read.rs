@@ -97,8 +97,9 @@ impl<'c> MultiRead<'c> {
     ///
     /// # Errors
     ///
-    /// Returns `UNIMPLEMENTED` on servers older than 3.6. Also fails on an invalid path or a
-    /// connection error. If any path is invalid, nothing is sent.
+    /// Returns `UNIMPLEMENTED` on servers older than 3.6. Since 3.8.8, 3.9.7 and 3.10, a server by
+    /// default returns `BAD_ARGUMENTS` for more than 1,000 reads or a reply of over 64 MiB. Also
+    /// fails on an invalid path or a connection error. If any path is invalid, nothing is sent.
     ///
     /// # Cancellation
     ///

@@ -110,7 +110,7 @@ impl<'a> Parents<'a> {
         let checked = options
             .resolve(client.view(), path)
             .map_err(|error| Error::invalid_request(OpCode::CREATE2, path, error))?;
-        let request = checked.request(server_path.into(), Bytes::new());
+        let request = checked.request(server_path.into(), Some(Bytes::new()));
         // Creating an empty ancestor is idempotent.
         Call::new(client, checked.opcode(), Some(&target))
             .retry_when(RetryWhen::Always)

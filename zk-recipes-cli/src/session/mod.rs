@@ -214,6 +214,10 @@ impl Session {
         Some(format!("zk -s {} create -p {chroot}", hosts.join(",")))
     }
 
+    pub(crate) fn uses_tls(&self) -> Result<bool, Failure> {
+        Ok(zk_client::__private::uses_tls(self.builder()?))
+    }
+
     fn builder(&self) -> Result<&ClientBuilder, Failure> {
         if let Some(builder) = self.builder.get() {
             return Ok(builder);

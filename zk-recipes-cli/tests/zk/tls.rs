@@ -519,3 +519,20 @@ async fn properties_file_is_read_however_it_was_saved() {
     let latin1 = run(b"zookeeper.ssl.keyStore.password=Z\xfcrich");
     latin1.assert_error(2, "the value is not valid UTF-8");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn client_key_store_replaces_the_shared_one() {
+    let (certificates, foreign) = (Certificates::generate(), Certificates::generate());
+    let fixture = Fixture::start();
+    let proxy = TlsProxy::start(&certificates, &certificates.server(), fixture.addr).await;
+    let stores = format!(
+        "zookeeper.ssl.keyStore.location={}\nzookeeper.ssl.keyStore.passwordPath=/missing\n\
+         zookeeper.ssl.client.keyStore.location={}\nzookeeper.ssl.client.keyStore.type=PEM\n\
+         zookeeper.ssl.server.trustStore.location={}\n",
+        foreign.client().display(),
+        certificates.client().display(),
+        foreign.ca().display()
+    );
+    let (_dir, file) = write_config(&certificates, &stores);
+    assert_serves(proxy.addr(), &file);
+}

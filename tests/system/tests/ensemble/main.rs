@@ -19,6 +19,7 @@ mod recipe_chaos;
 mod reconfig;
 mod rollouts;
 mod safety_deadline;
+mod secure_addresses;
 mod snapshots;
 mod stale_reads;
 mod support;

@@ -37,6 +37,8 @@ pub(crate) struct Config {
     #[arg(short)]
     stat: bool,
     /// Print only the client addresses, as a connect string for --servers
+    ///
+    /// With TLS, prints the secure addresses if every server has one.
     #[arg(short)]
     clients: bool,
     /// Set a watch and report the next configuration change
@@ -53,7 +55,7 @@ impl Config {
             (get.await?, None)
         };
         let data = if self.clients {
-            connect_string(&node.data)?.into()
+            connect_string(&node.data, session.uses_tls()?)?.into()
         } else {
             node.data
         };
@@ -68,9 +70,13 @@ impl Config {
 }
 
 /// Builds a newline-terminated connect string from the client addresses in an ensemble
-/// configuration.
-fn connect_string(config: &[u8]) -> Result<String, Failure> {
-    let hosts = Host::from_ensemble_config(&String::from_utf8_lossy(config));
+/// configuration. With TLS, it prefers the secure ones.
+fn connect_string(config: &[u8], uses_tls: bool) -> Result<String, Failure> {
+    let config = String::from_utf8_lossy(config);
+    let mut hosts = Host::secure_from_ensemble_config(&config);
+    if !uses_tls || hosts.is_empty() {
+        hosts = Host::from_ensemble_config(&config);
+    }
     if hosts.is_empty() {
         let message = "the configuration contains no client addresses, which is normal for a \
             standalone server or with clientPort; run `config` without -c to see all of it";
