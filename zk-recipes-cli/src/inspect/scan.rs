@@ -10,7 +10,8 @@ use zk_client::{Client, Error, ErrorCode, ErrorKind};
 
 use super::child_path;
 
-/// The limits on the nodes listed per request, and on the total length of their paths.
+/// The limits on the nodes listed per request, and on the total length of their paths. By
+/// default, a server refuses more nodes.
 const MAX_BATCH_NODES: usize = 1_000;
 const MAX_BATCH_BYTES: usize = 128 << 10;
 /// The size of a reply above which the next batch is smaller.
@@ -112,8 +113,8 @@ fn is_too_large(error: &Error) -> bool {
         error.kind(),
         ErrorKind::ReplyTooLarge { .. }
             | ErrorKind::RequestTooLarge { .. }
-            // zk-server-lite limits the size of a reply to a batch.
-            | ErrorKind::Server(ErrorCode::MARSHALLING_ERROR)
+            // Servers limit the size of a batch and of its reply.
+            | ErrorKind::Server(ErrorCode::BAD_ARGUMENTS | ErrorCode::MARSHALLING_ERROR)
     )
 }
 

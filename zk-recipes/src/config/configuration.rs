@@ -16,7 +16,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, coop};
-use zk_client::{Client, ErrorCode, IntoPath};
+use zk_client::{Client, ErrorCode, IntoPath, NodeData};
 use zk_proto::{ZPath, ZPathBuf};
 
 use super::deserializer::from_tree;
@@ -32,6 +32,7 @@ use crate::job::describe;
 use crate::operation::{Operation, WriteFlag};
 use crate::session::with_unlimited_retry;
 use crate::stream::Changes;
+use crate::znode::batch::read_all;
 use crate::znode::commit_marker::CommitMarkers;
 use crate::znode::{MAX_DATA_BYTES, check_limit, validate_path, with_parents};
 
@@ -704,14 +705,14 @@ async fn read_busy_keys(
         return None;
     }
     // A multi-read need not be atomic, so read all keys twice and compare.
-    let mut reads = client.multi_read();
-    let first: Vec<_> = busy.keys().map(|path| reads.get_data(path)).collect();
-    let second: Vec<_> = busy.keys().map(|path| reads.get_data(path)).collect();
-    let results = reads.commit().await.ok()?;
+    let twice = busy.keys().chain(busy.keys());
+    let paths: Vec<_> = twice.map(ZPathBuf::to_string).collect();
+    let nodes = read_all::<NodeData>(client, &paths).await.ok()?;
+    let (first, second) = nodes.split_at(busy.len());
     let mut tree = tree.clone();
-    for (path, (first, second)) in busy.keys().zip(first.into_iter().zip(second)) {
-        let node = results.get(first).ok()?;
-        if node.stat.mzxid != results.get(second).ok()?.stat.mzxid {
+    for (path, (first, second)) in busy.keys().zip(first.iter().zip(second)) {
+        let node = first.as_ref().ok()?;
+        if node.stat.mzxid != second.as_ref().ok()?.stat.mzxid {
             return None;
         }
         tree.set(path.as_str(), |name| {

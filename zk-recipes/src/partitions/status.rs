@@ -12,6 +12,7 @@ use crate::error::Error;
 use crate::locks::keyed::escape;
 use crate::operation::Operation;
 use crate::session::with_unlimited_retry;
+use crate::znode::batch::read_all;
 use crate::znode::{child_path, read_named, read_readable_children};
 
 /// The number of locks to list in one request.
@@ -184,20 +185,16 @@ impl GroupStatus {
         let names: Vec<_> = unowned.iter().cloned().collect();
         let locks = paths.locks.as_path();
         for names in names.chunks(MAX_BATCH_LOCKS) {
-            let mut batch = client.multi_read();
             let mut holders = BTreeMap::new();
-            let reads: Vec<_> = names
-                .iter()
-                .map(|name| escape(name.as_bytes()))
-                .map(|key| (batch.get_children(child_path(locks, &key)), key))
-                .collect();
-            let results = batch.commit().await?;
-            for (name, (read, key)) in names.iter().zip(reads) {
-                let first = match results.get(read) {
+            let keys: Vec<_> = names.iter().map(|name| escape(name.as_bytes())).collect();
+            let paths: Vec<_> = keys.iter().map(|key| child_path(locks, key)).collect();
+            let listings = read_all::<Vec<String>>(client, &paths).await?;
+            for ((name, key), listing) in names.iter().zip(keys).zip(listings) {
+                let nodes = match listing {
                     Err(error) if error.is_no_node() => continue,
-                    nodes => first_contender(nodes?),
+                    nodes => nodes?,
                 };
-                if let Some(node) = first {
+                if let Some(node) = first_contender(&nodes) {
                     holders.insert(format!("{key}/{node}"), name);
                 }
             }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use uuid::Uuid;
 use zk_client::__private::ErrorExt as _;
 use zk_client::__private::{CleanupGuard, ClientExt as _};
-use zk_client::{Client, CreateMode, Error as ClientError, Outcome};
+use zk_client::{Client, CreateMode, Error as ClientError, NodeData, Outcome};
 use zk_proto::{ZPath, ZPathBuf};
 
 use super::record::{MAX_REASON_BYTES, Record};
@@ -15,6 +15,7 @@ use super::rules::{Event, Transition};
 use crate::error::{Error, ErrorKind, TransactionError};
 use crate::session::backoff::ConflictBackoff;
 use crate::session::{ConnectionMonitor, with_unlimited_retry};
+use crate::znode::batch::read_all;
 use crate::znode::{MAX_DATA_BYTES, check_limit, child_path, create_if_absent, validate_path};
 
 /// The estimated size that each node adds to a multi request, excluding the node's path and data.
@@ -360,13 +361,11 @@ impl TransactionStore {
             .into_iter()
             .map(|name| self.copy_path(name, key))
             .collect();
-        let mut reads = self.client.multi_read();
-        let read: Vec<_> = copies.iter().map(|copy| reads.get_data(copy)).collect();
-        let results = reads.commit().await?;
+        let reads = read_all::<NodeData>(&self.client, &copies).await?;
         let mut nodes = Vec::new();
         let encode = next.encoder();
-        for (copy, read) in copies.iter().zip(read) {
-            match results.get(read) {
+        for (copy, read) in copies.iter().zip(reads) {
+            match read {
                 Ok(node) => {
                     let (_, data) = Record::split(&node.data);
                     nodes.push((copy, encode(&data)));

@@ -24,8 +24,8 @@ use crate::error::Error;
 use crate::session::backoff::{Backoff, MAX_DELAY, pause};
 use crate::session::{AttemptError, ConnectionMonitor, ConnectionState};
 use crate::sync::RwLock;
+use crate::znode::batch::is_batch_too_large;
 use crate::znode::commit_marker::is_commit_marker;
-use crate::znode::is_batch_too_large;
 use crate::znode::persistent_watch::{ManagedWatch, WatchScope};
 
 /// The maximum number of reads in one request.

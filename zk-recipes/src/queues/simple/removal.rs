@@ -21,6 +21,7 @@ use crate::queues::take::{in_doubt_error, take_item};
 use crate::session::{ConnectionMonitor, WaitTimeout};
 use crate::sync::Mutex;
 use crate::telemetry;
+use crate::znode::batch::read_all;
 use crate::znode::commit_marker::Deleted;
 use crate::znode::is_unreadable;
 
@@ -230,16 +231,15 @@ impl Removal {
                 return Ok(());
             }
             // A multi-read has no `exists`, but an item's list of children is just as small.
-            let mut multi = store.client.multi_read();
-            let reads: Vec<_> = front
+            let paths: Vec<_> = front
                 .iter()
-                .map(|key| multi.get_children(store.item_path(key)))
+                .map(|key| store.item_path(key).to_string())
                 .collect();
-            let results = multi.commit().await?;
+            let reads = read_all::<Vec<String>>(&store.client, &paths).await?;
             let mut cache = self.cache.lock();
             let mut has_found_item = false;
             for (key, read) in front.iter().zip(reads) {
-                if results.get(read).is_err_and(|error| error.is_no_node()) {
+                if read.is_err_and(|error| error.is_no_node()) {
                     cache.keys.remove(key);
                 } else {
                     has_found_item = true;

@@ -8,7 +8,7 @@ use tests::recipe_fixture::LONG_SESSION;
 use tests::recipe_support::{TICK, create, next_ok, simulate};
 use tests::server::TestServer;
 use tokio::time::{sleep, timeout};
-use zk_client::{Client, Multi};
+use zk_client::{Client, ErrorCode, Multi, OpCode};
 use zk_recipes::cache::CuratorCache;
 use zk_recipes::config::Configuration;
 use zk_recipes::discovery::ServiceDiscovery;
@@ -141,4 +141,38 @@ async fn configuration_publishes_whole_multis_while_keys_are_written() {
     // The last write must be published too, although no event follows it.
     let last = writer.get_data(hot_node(0)).await.unwrap().data;
     while next_ok(changes.next()).await["hot"]["0"].to_string() != last {}
+}
+
+/// Reading each key twice takes more reads than a server accepts in one multi-read.
+#[tokio::test(start_paused = true)]
+async fn configuration_publishes_while_hundreds_of_keys_are_written() {
+    const KEYS: usize = 501;
+    // Out of step with the round trip, or a write would fall among the reads of every attempt.
+    const INTERVAL: Duration = Duration::from_millis(29);
+    let key = |n: usize| format!("/top/{n}");
+    for refuses_every_batch in [false, true] {
+        let (_server, proxy, reader, writer) = setup((0..KEYS).map(key), "0").await;
+        if refuses_every_batch {
+            proxy.reject(OpCode::MULTI_READ, ErrorCode::BAD_ARGUMENTS);
+        }
+        let write = |multi: &mut Multi<'_>, step: usize| {
+            for n in 0..KEYS {
+                multi.set_data(key(n), step.to_string());
+            }
+        };
+        let config = Configuration::<BTreeMap<String, usize>>::start(&reader, "/top").unwrap();
+        let mut changes = config.changes();
+        let load = next_ok(changes.next());
+        let values = while_writing(&writer, INTERVAL, write, 100, load).await;
+        assert!(values.values().all(|value| *value == values["0"]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn members_are_read_singly_if_the_server_refuses_a_batch() {
+    let (_server, proxy, reader, _) = setup((0..50).map(|n| format!("/top/{n}")), "").await;
+    proxy.reject(OpCode::MULTI_READ, ErrorCode::BAD_ARGUMENTS);
+    let group = Group::new(&reader, "/top").unwrap();
+    assert_eq!(group.members().await.unwrap().len(), 50);
+    assert_eq!(next_ok(group.changes().next()).await.joined.len(), 50);
 }
