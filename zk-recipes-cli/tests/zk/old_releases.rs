@@ -66,9 +66,11 @@ fn data_directories_of_members_open_whole() {
 }
 
 #[test]
-fn export_imports_whole() {
-    let (fixture, file) = (Fixture::start(), data("export.jsonl"));
-    let imported = fixture.zk_ok(&["import", "/app", file.to_str().unwrap()]);
-    assert_eq!(imported, "10 created\n");
-    assert_whole(fixture.addr);
+fn exports_import_whole() {
+    for file in [data("export.jsonl"), data("../d26ebbdb/export.jsonl")] {
+        let fixture = Fixture::start();
+        let imported = fixture.zk_ok(&["import", "/app", file.to_str().unwrap()]);
+        assert_eq!(imported, "10 created\n");
+        assert_whole(fixture.addr);
+    }
 }

@@ -64,7 +64,7 @@ fn rerun_advances_no_further() {
 }
 
 #[test]
-fn timestamps_and_ephemeral_nodes_do_not_count() {
+fn counter_follows_the_source_and_not_a_timestamp() {
     let fixture = Fixture::start();
     let script = "create /a\ncreate /a/saved-1700000000\ncreate /a/x\ndelete /a/x\n\
                   create -e -s /a/lock-\ncp -r /a /copy\nexport /a\n";
@@ -72,8 +72,56 @@ fn timestamps_and_ephemeral_nodes_do_not_count() {
     let printed = output.assert_exit(0, "").stdout_text();
     let export = &printed[printed.find('{').unwrap()..];
     import(&fixture, export).assert_output(0, "2 created, 1 ephemeral skipped\n");
-    assert_next_number(&fixture, "/p", 1);
-    assert_next_number(&fixture, "/copy", 1);
+    assert_next_number(&fixture, "/p", 3);
+    assert_next_number(&fixture, "/copy", 3);
+}
+
+#[test]
+fn numbers_of_deleted_children_are_not_issued_again() {
+    let fixture = Fixture::start();
+    let mut script = "create -p -s /a/ids/id-\n".repeat(5) + "create -p -s /a/empty/id-\n";
+    for name in [
+        "ids/id-0000000002",
+        "ids/id-0000000003",
+        "ids/id-0000000004",
+    ] {
+        script += &format!("delete /a/{name}\n");
+    }
+    script += "delete /a/empty/id-0000000000\n";
+    let output = fixture.zk_with_input(script.as_bytes(), &["shell"]);
+    output.assert_exit(0, "");
+    import(&fixture, &fixture.run_ok("export /a")).assert_exit(0, "");
+    fixture.run_ok("cp -r /a /copy");
+    for root in ["/p", "/copy"] {
+        assert_next_number(&fixture, &format!("{root}/ids"), 5);
+        assert_next_number(&fixture, &format!("{root}/empty"), 1);
+    }
+    fixture.run_ok("cp -r --minimal-counters /a /minimal");
+    assert_next_number(&fixture, "/minimal/ids", 2);
+    fixture.run_ok("cp /a/ids /alone");
+    assert_next_number(&fixture, "/alone", 0);
+}
+
+#[test]
+fn counter_beyond_the_budget_is_advanced_only_past_its_children() {
+    let fixture = Fixture::start();
+    let parent = |path, counter: u32| {
+        record(path, "cdrwa").replacen('{', &format!("{{\"next_sequence\":{counter},"), 1)
+    };
+    // The shortfall of `/lock` alone would fit.
+    let export = parent("", 2)
+        + &parent("/lock", 1_000_004)
+        + &export_of(&["/lock/0000000003"])
+        + &parent("/small", 7);
+    let output = import(&fixture, &export);
+    output.assert_output(1, "4 created\n");
+    output.assert_stderr_starts("zk: /p/lock: its sequence counter is below the source's 1000004");
+    output.assert_stderr_ends("pass --minimal-counters\n");
+    assert_eq!(output.stderr.lines().count(), 1);
+    let rerun = fixture.zk_with_input(export.as_bytes(), &words("import --minimal-counters /p"));
+    rerun.assert_exit(0, "");
+    assert_next_number(&fixture, "/p/lock", 4);
+    assert_next_number(&fixture, "/p/small", 7);
 }
 
 #[test]

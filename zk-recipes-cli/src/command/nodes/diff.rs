@@ -118,6 +118,9 @@ async fn print_differences(
                 if let Some((Some(left), Some(right))) = pairs.next() {
                     if left.data != right.data {
                         differences.push(DifferenceKind::Data([&left.data, &right.data]));
+                    } else if left.is_null != right.is_null {
+                        let side = usize::from(right.is_null == Some(true));
+                        differences.push(DifferenceKind::Null(side));
                     }
                     if left.acl != right.acl {
                         differences.push(DifferenceKind::Acl([&left.acl, &right.acl]));

@@ -33,6 +33,8 @@ pub(crate) enum DifferenceKind<'a> {
     /// The node exists in only one tree. The index is 0 for the first tree and 1 for the second.
     Only(usize),
     Data([&'a Bytes; 2]),
+    /// The data is null in the tree with this index, and empty in the other.
+    Null(usize),
     Acl([&'a [Acl]; 2]),
 }
 
@@ -52,6 +54,10 @@ impl Difference<'_> {
                     parent.to_owned()
                 };
                 format!("Only in {parent}: {name}\n")
+            }
+            DifferenceKind::Null(side) => {
+                let (null, empty) = (&self.names[*side], &self.names[1 - side]);
+                format!("Data of {null} is null, and data of {empty} is empty\n")
             }
             DifferenceKind::Data(_) if self.is_brief => {
                 format!("Data of {first} and {second} differs\n")
@@ -114,6 +120,10 @@ impl View for Difference<'_> {
             DifferenceKind::Data([left, right]) => {
                 let value = with_bytes(with_bytes(value, "first", left), "second", right);
                 super::with_optional(value, "difference", Some("data".into()))
+            }
+            DifferenceKind::Null(side) => {
+                let side = if *side == 0 { "first" } else { "second" };
+                json!({ "path": self.path, "difference": "null", "in": side })
             }
             DifferenceKind::Acl([left, right]) => json!({
                 "path": self.path,

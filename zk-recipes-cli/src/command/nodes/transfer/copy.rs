@@ -2,7 +2,7 @@
 
 use super::overlap::{Location, check_no_overlap};
 use super::sequence::keeps_sequence;
-use super::writer::Writer;
+use super::writer::{WriteOptions, Writer};
 use super::{count_nodes, read_records};
 use crate::command::nodes::target_ensemble::TargetEnsemble;
 use crate::command::nodes::walk::Walk;
@@ -20,8 +20,8 @@ use clap::Args;
 /// were written, and it is safe to rerun the copy.
 ///
 /// /zookeeper is skipped. Ephemeral nodes are skipped because they belong to a session. Nodes that
-/// exist only at the destination are kept; use diff to list them. Each parent's sequence counter is
-/// advanced past its sequential children.
+/// exist only at the destination are kept; use diff to list them. With -r, each sequence counter is
+/// advanced to the source's, and an ACL that would deny the rest of the copy is set last.
 #[derive(Debug, Args)]
 #[command(
     verbatim_doc_comment,
@@ -40,9 +40,8 @@ pub(crate) struct Copy {
     recursive: bool,
     #[command(flatten)]
     others: TargetEnsemble,
-    /// Overwrite the data and ACLs of existing nodes
-    #[arg(long)]
-    overwrite: bool,
+    #[command(flatten)]
+    options: WriteOptions,
 }
 
 impl Copy {
@@ -66,7 +65,7 @@ impl Copy {
             return Err(Failure::usage(format!("{to}: {message}")));
         }
         let target = target_session.unwrap_or(session);
-        let mut writer = Writer::new(target.client()?, to, self.overwrite);
+        let mut writer = Writer::new(target.client()?, to, self.options);
         let (source, destination) = (Location::new(session, from)?, Location::new(target, to)?);
         let checked = check_no_overlap(
             &source,
@@ -96,8 +95,13 @@ impl Copy {
                     return Ok(());
                 }
                 let records = read_records(client, from, &nodes).await?;
-                let written = writer.write(records.into_iter().flatten().collect()).await;
-                written.map_err(blame_target)?;
+                let mut records: Vec<_> = records.into_iter().flatten().collect();
+                if let (false, [record]) = (self.recursive, &mut records[..]) {
+                    // The counter belongs to the children, which stay behind.
+                    record.next_sequence = None;
+                    record.is_last = true;
+                }
+                writer.write(records).await.map_err(blame_target)?;
                 progress.add(nodes.len());
             }
         };

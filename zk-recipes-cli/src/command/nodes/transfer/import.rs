@@ -7,7 +7,7 @@ use clap::Args;
 use zk_client::__private::ClientExt as _;
 
 use super::record::{Record, START_KEY};
-use super::writer::Writer;
+use super::writer::{WriteOptions, Writer};
 use crate::failure::Failure;
 use crate::input::{LineReader, STDIO_PATH};
 use crate::output::Output;
@@ -23,7 +23,8 @@ use crate::sys;
 /// safe to rerun the import.
 ///
 /// Ephemeral nodes are skipped because they belonged to a session. Existing nodes that are not in
-/// the file are kept. Each parent's sequence counter is advanced past its sequential children.
+/// the file are kept. Each sequence counter is advanced to its exported value. An ACL that would
+/// deny the rest of the import is set last.
 ///
 /// Empty input and an export without its last record are errors. A file is checked before anything
 /// is written, and a pipe at its end.
@@ -38,9 +39,8 @@ pub(crate) struct Import {
     /// Input file; - for standard input
     #[arg(default_value = STDIO_PATH)]
     file: PathBuf,
-    /// Overwrite the data and ACLs of existing nodes
-    #[arg(long)]
-    overwrite: bool,
+    #[command(flatten)]
+    options: WriteOptions,
 }
 
 impl Import {
@@ -50,7 +50,7 @@ impl Import {
 
     pub(crate) async fn run(self, session: &Session, output: &mut Output) -> Result<(), Failure> {
         let client = session.client()?;
-        let mut writer = Writer::new(client, &self.path, self.overwrite);
+        let mut writer = Writer::new(client, &self.path, self.options);
         let imported = async {
             self.check_file().await?;
             // An import to `/` would create the chroot before the usual check has finished.

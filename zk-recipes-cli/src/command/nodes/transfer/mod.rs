@@ -5,6 +5,7 @@
 //! nodes can be created as they are read.
 
 mod copy;
+mod deferred_acls;
 mod export;
 mod import;
 mod overlap;
@@ -13,6 +14,7 @@ mod sequence;
 mod writer;
 
 use futures_util::future::join_all;
+use zk_client::__private::ClientExt as _;
 use zk_client::Client;
 
 use super::walk::Node;
@@ -34,8 +36,8 @@ pub(super) async fn read_records(
     nodes: impl IntoIterator<Item = &Node>,
 ) -> Result<Vec<Option<Record>>, Failure> {
     let reads = nodes.into_iter().map(|node| async {
-        let (data, acl) = (client.get_data(&node.path), client.get_acl(&node.path));
-        match tokio::try_join!(data.send(), acl.send()) {
+        let data = client.get_nullable_data(&node.path);
+        match tokio::try_join!(data, client.get_acl(&node.path).send()) {
             Ok((_, acl)) if acl.acl.iter().any(is_masked) => {
                 let message = format!(
                     "{}: the server masks the node's ACL; authenticate with --auth as a user who \
@@ -46,10 +48,14 @@ pub(super) async fn read_records(
             }
             Ok((data, acl)) => Ok(Some(Record {
                 path: relative_path(root, &node.path).to_owned(),
-                data: data.data,
+                is_null: match &data {
+                    Some(data) => data.is_empty().then_some(false),
+                    None => Some(true),
+                },
+                data: data.unwrap_or_default(),
                 acl: acl.acl,
                 is_ephemeral: node.is_ephemeral(),
-                next_sequence: (node.stat.num_children > 0).then(|| next_sequence(&node.stat)),
+                next_sequence: Some(next_sequence(&node.stat)).filter(|next| *next > 0),
                 ..Record::default()
             })),
             Err(error) if error.is_no_node() => Ok(None),
@@ -73,6 +79,14 @@ pub(super) fn join_path(root: &str, relative: &str) -> String {
     match (root.trim_end_matches('/'), relative) {
         ("", "") => "/".to_owned(),
         (root, relative) => format!("{root}{relative}"),
+    }
+}
+
+/// Returns the parent of a node, or `/` for the root.
+fn parent_path(path: &str) -> &str {
+    match path.rsplit_once('/') {
+        Some(("", _)) | None => "/",
+        Some((parent, _)) => parent,
     }
 }
 

@@ -1,7 +1,7 @@
 //! The export format: one line of JSON per node.
 //!
-//! The keys for the start, the end and the sequence counter are optional. Exports of version 0.1.0
-//! have none of them.
+//! The keys for the start, the end, the sequence counter and null data are optional. Exports of
+//! version 0.1.0 have none of them.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -14,6 +14,7 @@ use crate::permissions::parse_perms;
 
 pub(super) const START_KEY: &str = "export_start";
 const END_KEY: &str = "export_end";
+const NULL_KEY: &str = "null_data";
 const SEQUENCE_KEY: &str = "next_sequence";
 
 /// An exported node. The stat is not included, because the server maintains it.
@@ -22,9 +23,12 @@ pub(in crate::command::nodes) struct Record {
     /// The path relative to the exported root: empty for the root, otherwise starting with a slash.
     pub(in crate::command::nodes) path: String,
     pub(in crate::command::nodes) data: Bytes,
+    /// Whether empty `data` stands for null. `None` if the data is not empty, or if the export is
+    /// too old to tell.
+    pub(in crate::command::nodes) is_null: Option<bool>,
     pub(in crate::command::nodes) acl: Vec<Acl>,
     pub(in crate::command::nodes) is_ephemeral: bool,
-    /// The number that the next sequential child would get, if the node has children.
+    /// The number that the next sequential child would get, if that is above 0.
     pub(super) next_sequence: Option<u32>,
     /// Whether this is the first record of an export. If so, a last one must follow.
     pub(super) is_first: bool,
@@ -32,11 +36,22 @@ pub(in crate::command::nodes) struct Record {
 }
 
 impl Record {
+    /// Returns whether `stored`, in which `None` stands for null, is this record's data.
+    pub(super) fn has_data(&self, stored: Option<&Bytes>) -> bool {
+        match stored {
+            Some(data) => *data == self.data && self.is_null != Some(true),
+            None => self.data.is_empty() && self.is_null != Some(false),
+        }
+    }
+
     /// Serializes the record as a line of JSON, including the newline.
     pub(super) fn to_line(&self) -> String {
         let mut record = json!({ "path": self.path, "acl": acl_json(&self.acl), "ephemeral": self.is_ephemeral });
         if let Some(next_sequence) = self.next_sequence {
             record[SEQUENCE_KEY] = next_sequence.into();
+        }
+        if let Some(is_null) = self.is_null {
+            record[NULL_KEY] = is_null.into();
         }
         if self.is_first {
             record[START_KEY] = true.into();
@@ -63,7 +78,7 @@ impl Record {
         if !path.is_empty() && !path.starts_with('/') {
             return Err(format!("path {path:?} must be empty or start with /"));
         }
-        let data = match &value["data_base64"] {
+        let data: Bytes = match &value["data_base64"] {
             Value::Null => string_field(&value, "data")?.into(),
             _ => {
                 let data = STANDARD.decode(string_field(&value, "data_base64")?);
@@ -80,20 +95,22 @@ impl Record {
             Ok(Acl { perms, id })
         });
         let flag = |name: &str| match &value[name] {
-            Value::Null => Ok(false),
-            Value::Bool(flag) => Ok(*flag),
+            Value::Null => Ok(None),
+            Value::Bool(flag) => Ok(Some(*flag)),
             _ => Err(format!("field {name:?} is not a boolean")),
         };
         let next_sequence = serde_json::from_value(value[SEQUENCE_KEY].clone())
             .map_err(|_| format!("field {SEQUENCE_KEY:?} is not a sequence number"))?;
         Ok(Self {
             path,
+            // A filter that fills in the data need not know about this key.
+            is_null: flag(NULL_KEY)?.filter(|_| data.is_empty()),
             data,
             acl: acl.collect::<Result<_, String>>()?,
-            is_ephemeral: flag("ephemeral")?,
+            is_ephemeral: flag("ephemeral")?.unwrap_or(false),
             next_sequence,
-            is_first: flag(START_KEY)?,
-            is_last: flag(END_KEY)?,
+            is_first: flag(START_KEY)?.unwrap_or(false),
+            is_last: flag(END_KEY)?.unwrap_or(false),
         })
     }
 }
@@ -110,6 +127,7 @@ mod tests {
             let record = Record {
                 path: "/a/ü \"b\"".to_owned(),
                 data: data.into(),
+                is_null: data.is_empty().then_some(true),
                 acl: vec![
                     Acl::read_unsafe(),
                     Acl {

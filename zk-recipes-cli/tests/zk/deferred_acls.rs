@@ -1,0 +1,138 @@
+//! Tests of restoring and copying trees whose ACLs would deny that work.
+
+use serde_json::json;
+use testkit::proxy::{Proxy, RequestFate};
+use zk_client::{Acl, OpCode};
+
+use crate::support::{Fixture, Process, ProcessOutput, assert_contains, words, zk};
+
+const AS_BOB: &str = "--auth digest:bob:secret";
+
+/// Returns a line of an export, with the permissions `perms` for anyone.
+fn record(path: &str, perms: &str, next_sequence: Option<u32>) -> String {
+    let acl = json!([{ "scheme": "world", "id": "anyone", "perms": perms }]);
+    let record = json!({ "path": path, "data": "x", "acl": acl, "next_sequence": next_sequence });
+    format!("{record}\n")
+}
+
+/// Returns an export of two nested parents with `perms`. The inner one has had ten children.
+fn tree(perms: &str) -> String {
+    record("", perms, None) + &record("/a", perms, Some(10)) + &record("/a/b", perms, None)
+}
+
+fn import(fixture: &Fixture, export: &str, line: &str) -> ProcessOutput {
+    fixture.zk_with_input(export.as_bytes(), &words(line))
+}
+
+/// Asserts that the tree at `root` is the one that [`tree`] describes.
+#[track_caller]
+fn assert_restored(fixture: &Fixture, root: &str, perms: &str) {
+    let exported = fixture.run_ok(&format!("export {root}"));
+    let acl = format!(r#"{{"acl":[{{"id":"anyone","perms":"{perms}","scheme":"world"}}],"#);
+    let has_acl = |line: &&str| line.starts_with(&acl);
+    assert_eq!(exported.lines().filter(has_acl).count(), 3, "{exported}");
+    assert_contains(&exported, r#""next_sequence":10,"path":"/a""#);
+}
+
+#[test]
+fn read_only_parents_are_restored_and_copied() {
+    for (perms, options) in [("ra", "--quiet"), ("ra", AS_BOB), ("r", AS_BOB)] {
+        let fixture = Fixture::start();
+        let line = format!("{options} import /p");
+        import(&fixture, &tree(perms), &line).assert_exit(0, "");
+        assert_restored(&fixture, "/p", perms);
+        fixture.run_ok(&format!("{options} cp -r /p /copy"));
+        assert_restored(&fixture, "/copy", perms);
+
+        let before = fixture.run_ok("stat /p/a");
+        import(&fixture, &tree(perms), &line).assert_exit(0, "");
+        assert_eq!(fixture.run_ok("stat /p/a"), before, "a rerun sets no ACL");
+    }
+}
+
+#[test]
+fn parent_is_not_opened_to_anyone_unless_anyone_may_change_its_acl() {
+    let fixture = Fixture::start();
+    let output = import(&fixture, &tree("r"), "import /p");
+    output.assert_error(1, "/p/a: permission denied (NoAuth)");
+    output.assert_stderr_has("--auth");
+    assert_contains(&fixture.run_ok("stat /p"), "aclVersion = 0");
+}
+
+#[test]
+fn existing_read_only_parent_is_opened_for_what_it_lacks() {
+    let fixture = Fixture::start();
+    fixture.run_ok("create /p x world:anyone:ra");
+    let output = import(&fixture, &tree("ra"), "import /p");
+    output.assert_output(0, "2 created, 1 unchanged\n");
+    assert_restored(&fixture, "/p", "ra");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rerun_finishes_the_nodes_that_a_failure_left_open_to_its_user() {
+    let fixture = Fixture::start();
+    let line = format!("{AS_BOB} import /p");
+    let truncated = tree("r").replacen('{', r#"{"export_start":true,"#, 1);
+    let output = import(&fixture, &truncated, &line);
+    output.assert_error(1, "zk: /p and 2 more: the ACL still has an entry");
+    let client = fixture.client().await;
+    let acl = client.get_acl("/p").await.unwrap().acl;
+    assert_eq!((acl.len(), &acl[0]), (2, &Acl::read_unsafe()));
+    assert!(acl[1].id.id.starts_with("bob:"), "{acl:?}");
+
+    let as_eve = import(&fixture, &tree("r"), "--auth digest:eve:other import /p");
+    as_eve.assert_error(1, "/p: node already exists");
+    import(&fixture, &tree("r"), &line).assert_output(0, "3 unchanged\n");
+    assert_restored(&fixture, "/p", "r");
+}
+
+#[test]
+fn failure_leaves_no_node_open_to_anyone() {
+    let fixture = Fixture::start();
+    let truncated = tree("ra").replacen('{', r#"{"export_start":true,"#, 1);
+    import(&fixture, &truncated, "import /p").assert_error(1, "incomplete");
+    assert_restored(&fixture, "/p", "ra");
+}
+
+#[test]
+fn entry_of_another_user_is_not_taken_for_unfinished_work() {
+    let fixture = Fixture::start();
+    fixture.run_ok("create /p x world:anyone:ra,digest:eve:aGFzaA==:cdrwa");
+    let output = import(&fixture, &tree("ra"), &format!("{AS_BOB} import /p"));
+    output.assert_error(
+        1,
+        "/p: node already exists with different data or a different ACL",
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn final_acl_is_set_despite_a_lost_request_or_reply() {
+    for fate in [RequestFate::Withheld, RequestFate::Delivered] {
+        let fixture = Fixture::start();
+        let proxy = Proxy::start(fixture.addr);
+        proxy.disconnect_at_request(OpCode::SET_ACL, 1, fate);
+        let line = format!("{AS_BOB} import /p");
+        let mut import = Process::spawn(zk(proxy.addr(), &words(&line)));
+        import.write_stdin(tree("r").as_bytes());
+        import.finish().assert_exit(0, "");
+        assert_restored(&fixture, "/p", "r");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn overwrite_reads_again_if_another_client_changes_the_acl() {
+    let fixture = Fixture::start();
+    fixture.run_ok("create /p old");
+    let (client, proxy) = (fixture.client().await, Proxy::start(fixture.addr));
+    let mut import = Process::spawn(zk(proxy.addr(), &words("import --overwrite /p")));
+    let change = client.set_acl("/p", [Acl::open_unsafe()]).send();
+    let start = async {
+        import.write_stdin(record("", "cdrw", None).as_bytes());
+        import.close_stdin();
+    };
+    let (changed, ()) =
+        tokio::join!(biased; proxy.before_request(OpCode::SET_ACL, 1, change), start);
+    changed.unwrap();
+    import.finish().assert_output(0, "1 overwritten\n");
+    fixture.assert_prints("get /p", "x");
+}
