@@ -85,10 +85,9 @@ impl WaitGraph {
             .filter(|(kind, _)| *kind != RecipeKind::LeaderLatch)
         {
             // The server hides the session of a node that the client may not read.
-            coverage.denied += usize::from(queue.iter().any(|one| one.fencing_token.get() == 0));
+            coverage.denied += usize::from(queue.iter().any(|one| !one.has_metadata()));
             let is_semaphore = matches!(kind, RecipeKind::Semaphore | RecipeKind::KazooSemaphore);
-            let is_reader = |one: &Participant| one.path.as_str().contains("__rlock__");
-            let is_shared = *kind == RecipeKind::ReadWriteLock || queue.iter().any(is_reader);
+            let is_shared = super::is_shared(*kind, queue);
             let mut lock = Lock {
                 path: contenders.path.as_str().into(),
                 is_semaphore,

@@ -14,7 +14,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 use zk_client::{Client, Error};
-use zk_recipes::inspect::{Contenders, Participant};
+use zk_recipes::inspect::{Contenders, Participant, RecipeKind};
 
 use crate::failure::Failure;
 use deadlock::{Cycle, WaitGraph};
@@ -201,9 +201,21 @@ pub(crate) fn label(data: &[u8]) -> String {
 
 pub(crate) fn participant_label(participant: &Participant) -> String {
     match participant.data_length {
+        _ if !participant.has_metadata() => "unreadable (NoAuth)".to_owned(),
         bytes @ 1.. if participant.data.is_empty() => format!("{bytes} bytes, not read"),
         _ => label(&participant.data),
     }
+}
+
+/// Returns whether `participant` wants a read lock, of ours, of Curator or of kazoo.
+pub(crate) fn is_reader(participant: &Participant) -> bool {
+    let name = participant.path.name().unwrap_or_default();
+    name.contains("__READ__") || name.contains("__rlock__")
+}
+
+/// Returns whether the participants in `queue` are the readers and writers of a read-write lock.
+pub(crate) fn is_shared(kind: RecipeKind, queue: &[Participant]) -> bool {
+    kind == RecipeKind::ReadWriteLock || queue.iter().any(is_reader)
 }
 
 /// Converts `NoNode` and `NoAuth` to `None`.

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use testkit::python;
-use zk_client::{Client, CreateMode};
+use zk_client::{Acl, Client, CreateMode, Id, Perms};
 
 use crate::support::{Fixture, Process, assert_contains, assert_ends_with, assert_starts_with};
 
@@ -251,4 +251,49 @@ async fn scan_covers_more_names_than_it_can_keep() {
         ada.create(path, "").with_parents().await.unwrap();
     }
     assert_contains(&fixture.run_ok("explain /a"), "no deadlock");
+}
+
+/// Creates a contender whose node only `ip:192.0.2.1` may read.
+pub(crate) async fn create_unreadable_contender(client: &Client, path: &str) {
+    let acl = Acl {
+        perms: Perms::ALL,
+        id: Id::new("ip", "192.0.2.1"),
+    };
+    let create = client.create(path, "secret").acl([acl]);
+    let create = create.mode(CreateMode::EphemeralSequential).with_parents();
+    create.await.expect("the create succeeds");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unreadable_holder_is_not_shown_as_an_orphan() {
+    let fixture = Fixture::start();
+    // Older servers do not hide a node's metadata.
+    if fixture.target.kind().is_apache_before([3, 9, 2]) {
+        return;
+    }
+    let client = fixture.client().await;
+    create_unreadable_contender(&client, &format!("/m/{CURATOR_PREFIX}latch-")).await;
+    let text = fixture.run_ok("explain /m");
+    assert_ends_with(&text, " holds, age and session unknown (NoAuth)\n");
+    let row = fixture.run_ok("participants /m");
+    assert_ends_with(&row, "\tunreadable (NoAuth)\tunknown\tunknown\n");
+    let json = fixture.run_ok("participants /m -o json");
+    for field in ["session", "age_seconds", "token", "data"] {
+        assert_contains(&json, &format!("\"{field}\":null"));
+    }
+    fixture.assert_prints("leader /m", "leader /m id= token=unknown\n");
+
+    // The second lease is pending if the waiter is its owner, which the nodes do not show.
+    create_contender(&client, &format!("/s/leases/{CURATOR_PREFIX}lease-"), "").await;
+    for prefix in ["locks/{}lock-", "leases/{}lease-"] {
+        let path = format!("/s/{}", prefix.replace("{}", CURATOR_PREFIX));
+        create_unreadable_contender(&client, &path).await;
+    }
+    let text = fixture.run_ok("explain --no-scan /s");
+    assert_contains(&text, "1 holds (as far as the readable nodes show)");
+
+    // A kazoo lock does not wait for a later mutex, whose zxid is unknown.
+    create_contender(&client, &format!("/k/{KAZOO_PREFIX}__lock__"), "").await;
+    create_unreadable_contender(&client, &format!("/k/{CURATOR_PREFIX}lock-")).await;
+    assert!(!fixture.run_ok("participants /k").contains("waits"));
 }

@@ -23,9 +23,9 @@ pub struct Participant {
     pub path: ZPathBuf,
     /// The node's data, which defaults to the address of the participant's host.
     ///
-    /// This is empty if the client cannot read the node. If the server also denies `exists`, the
-    /// session, age and fencing token are meaningless. `Contenders`, from the `inspect` feature,
-    /// also leaves it empty to limit its memory use.
+    /// This is empty if the client cannot read the node, and the [metadata](Self::has_metadata) may
+    /// then be unknown too. `Contenders`, from the `inspect` feature, also leaves it empty to limit
+    /// its memory use.
     #[cfg_attr(feature = "serde", serde(with = "crate::format::payload"))]
     pub data: Bytes,
     /// The size of the node's data in bytes, even if [`data`](Self::data) was not read.
@@ -33,7 +33,7 @@ pub struct Participant {
     /// The session that owns the node.
     ///
     /// This is 0 for a node that is not ephemeral, such as one created by hand. Session expiry
-    /// never removes such a node.
+    /// never removes such a node. It is also 0 if it is [unknown](Self::has_metadata).
     pub session: SessionId,
     /// The time since the node was created.
     ///
@@ -70,6 +70,9 @@ pub enum Ambiguity {
     SequenceOverflow,
     /// A child that is not a contender sorts first, which blocks Curator but not this crate.
     ForeignChild,
+    /// The state depends on the session or age of a node whose
+    /// [metadata](Participant::has_metadata) is unknown.
+    Unreadable,
 }
 
 impl fmt::Display for Ambiguity {
@@ -81,6 +84,7 @@ impl fmt::Display for Ambiguity {
                 "unless it is a Curator or kazoo client, which misorders overflowed numbers"
             }
             Self::ForeignChild => "unless it is a Curator client, which waits for another child",
+            Self::Unreadable => "as far as the readable nodes show",
         })
     }
 }
@@ -96,16 +100,14 @@ impl Participant {
     ) -> Self {
         let created =
             SystemTime::UNIX_EPOCH + Duration::from_millis(stat.ctime.max(0).cast_unsigned());
+        // If the server's clock is ahead of the local clock, report an age of zero.
+        let age = client.wall_time().duration_since(created).ok();
         Self {
             path,
             data,
             data_length: usize::try_from(stat.data_length).unwrap_or(0),
             session: stat.ephemeral_owner,
-            // If the server's clock is ahead of the local clock, report an age of zero.
-            age: client
-                .wall_time()
-                .duration_since(created)
-                .unwrap_or_default(),
+            age: age.filter(|_| stat.czxid.0 != 0).unwrap_or_default(),
             position,
             waits_for,
             fencing_token: FencingToken::new(stat.czxid),
@@ -117,6 +119,15 @@ impl Participant {
     #[doc(alias = "getId")]
     pub fn id(&self) -> Cow<'_, str> {
         String::from_utf8_lossy(&self.data)
+    }
+
+    /// Returns `false` if the server hides the node's metadata, because this client may not read it.
+    ///
+    /// The session, age, fencing token and data length are then unknown, and set to 0. The node may
+    /// well belong to a live session.
+    pub fn has_metadata(&self) -> bool {
+        // No transaction has the zxid 0.
+        self.fencing_token.get() != 0
     }
 
     /// Returns `true` if the participant holds the lock or is about to acquire it.
@@ -135,6 +146,9 @@ impl fmt::Display for Participant {
         }
         if let Some(ambiguity) = self.ambiguity {
             write!(f, " ({ambiguity})")?;
+        }
+        if !self.has_metadata() {
+            return f.write_str(", age and session unknown (NoAuth)");
         }
         write!(f, ", age {}", Age(self.age))?;
         match self.session {

@@ -178,6 +178,7 @@ impl Elect {
 
 fn leader_view<'a>(path: &'a str, id: &'a str, token: FencingToken) -> view::Leader<'a> {
     let id = id.as_bytes();
+    let token = Some(token);
     view::Leader { path, id, token }
 }
 

@@ -68,7 +68,7 @@ fn leader_view<'a>(path: &'a str, leader: Option<&'a Participant>) -> Box<dyn Vi
         Some(leader) => Box::new(view::Leader {
             path,
             id: &leader.data,
-            token: leader.fencing_token,
+            token: leader.has_metadata().then_some(leader.fencing_token),
         }),
         None => Box::new(view::Event {
             event: "no-leader",

@@ -15,6 +15,9 @@ use crate::inspect::{DeadlockCheck, participant_label};
 /// The maximum number of waits shown per cycle.
 const MAX_WAITS: usize = 1_000;
 
+/// Stands for a value that the server hides from a client that may not read the node.
+const UNKNOWN: &str = "unknown";
+
 /// The message printed when a resource is acquired.
 #[derive(Debug)]
 pub(crate) struct Acquired<'a> {
@@ -37,17 +40,20 @@ impl View for Acquired<'_> {
 pub(crate) struct Leader<'a> {
     pub(crate) path: &'a str,
     pub(crate) id: &'a [u8],
-    pub(crate) token: FencingToken,
+    /// `None` if the server hides it.
+    pub(crate) token: Option<FencingToken>,
 }
 
 impl View for Leader<'_> {
     fn text(&self) -> Vec<u8> {
         let Self { path, id, token } = self;
+        let token = token.map_or_else(|| UNKNOWN.to_owned(), |token| token.to_string());
         format!("leader {path} id={} token={token}\n", escape_line(id)).into_bytes()
     }
 
     fn json(&self) -> Value {
-        let value = json!({ "event": "leader", "path": self.path, "token": self.token.get() });
+        let token = self.token.map(FencingToken::get);
+        let value = json!({ "event": "leader", "path": self.path, "token": token });
         with_bytes(value, "id", self.id)
     }
 }
@@ -81,13 +87,18 @@ pub(crate) struct WaitingForHolder<'a> {
 
 impl View for WaitingForHolder<'_> {
     fn text(&self) -> Vec<u8> {
-        let (path, id, session) = (self.path, self.holder.id(), self.holder.session);
+        let path = self.path;
+        let holder = if self.holder.has_metadata() {
+            format!("{:?}, session {}", self.holder.id(), self.holder.session)
+        } else {
+            "a client whose node is unreadable (NoAuth)".to_owned()
+        };
         let others = match self.others_ahead {
             0 => String::new(),
             1 => "; 1 other client is ahead".to_owned(),
             more => format!("; {more} other clients are ahead"),
         };
-        format!("waiting for {path}, held by {id:?}, session {session}{others}\n").into_bytes()
+        format!("waiting for {path}, held by {holder}{others}\n").into_bytes()
     }
 
     fn json(&self) -> Value {
@@ -334,25 +345,30 @@ fn participant_row(participant: &Participant) -> String {
     } else {
         "waits"
     };
+    let session = if participant.has_metadata() {
+        participant.session.to_string()
+    } else {
+        UNKNOWN.to_owned()
+    };
     let age = match participant.age {
+        _ if !participant.has_metadata() => UNKNOWN.to_owned(),
         age if age < Duration::from_secs(1) => format!("{}ms", age.as_millis()),
         age => format!("{}s", age.as_secs()),
     };
     format!(
-        "{state}\t{}\t{}\t{}\t{age}\n",
+        "{state}\t{}\t{}\t{session}\t{age}\n",
         participant.path.name().unwrap_or_default(),
         if participant.data.is_empty() {
             participant_label(participant)
         } else {
             escape_line(&participant.data)
         },
-        participant.session,
     )
 }
 
 fn participant_json(participant: &Participant) -> Value {
     let age = u64::try_from(participant.age.as_millis()).unwrap_or(u64::MAX);
-    let value = json!({
+    let mut value = json!({
         "path": participant.path.as_str(),
         "position": participant.position,
         "holds": participant.is_holder(),
@@ -363,5 +379,11 @@ fn participant_json(participant: &Participant) -> Value {
         "ambiguity": participant.ambiguity.map(|ambiguity| ambiguity.to_string()),
         "data_length": participant.data_length,
     });
-    with_bytes(value, "data", &participant.data)
+    if participant.has_metadata() {
+        return with_bytes(value, "data", &participant.data);
+    }
+    for unknown in ["session", "age_seconds", "token", "data_length", "data"] {
+        value[unknown] = Value::Null;
+    }
+    value
 }

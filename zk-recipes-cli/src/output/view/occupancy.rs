@@ -1,7 +1,5 @@
 //! Output formatting for the state of a work queue or a double barrier.
 
-use std::time::Duration;
-
 use serde_json::{Value, json};
 
 use super::View;
@@ -95,7 +93,7 @@ fn count(number: usize, singular: &str, plural: &str) -> String {
 fn rows_text(nodes: &OwnedNodes) -> String {
     let mut text = String::new();
     for node in &nodes.rows {
-        let age = humantime::format_duration(Duration::from_secs(node.age.as_secs()));
+        let age = super::timestamp::whole_seconds(node.age);
         text += &format!(
             "  {}, age {age}, session {}, data {:?}\n",
             node.name.escape_debug(),
