@@ -121,8 +121,12 @@ function render() {
   patch(
     document.getElementById("alerts"),
     problem ? notice("bad", problem) : error && notice("bad", sentence(error.message)),
-    (isSilent || ageMs > MAX_AGE_MS) &&
-      notice("warn", `This view was last updated ${duration(ageMs)} ago.`),
+    isSilent && notice("warn", `This view was last updated ${duration(ageMs)} ago.`),
+  );
+  // A large view reaches this age before every refresh, so the label must not move the page.
+  patch(
+    document.getElementById("age"),
+    !isSilent && ageMs > MAX_AGE_MS && badge(`Updated ${duration(ageMs)} ago`),
   );
   const main = document.getElementById("view");
   // The ensemble view needs no session, so it stays current without a quorum.

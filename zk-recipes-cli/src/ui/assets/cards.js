@@ -43,24 +43,56 @@ export const GROUPS = [...new Set(Object.values(KINDS).map(([group]) => group))]
 export const groupOf = (recipe) => KINDS[recipe.kind][0];
 
 /** Returns the word for the state of `member`, which is one of the rows of `recipe`. */
-export function stateOf(member, { kind, is_open: isOpen }) {
+function stateOf(member, { kind, is_open: isOpen }) {
   if (kind === "double barrier") return isOpen === null ? "arrived" : isOpen ? "entered" : "waits";
   if (kind === "leader latch") return member.holds ? "leader" : "standby";
   return member.state ?? (member.holds ? "holds" : "waits");
 }
 
+function heading(recipe, isDeadlocked) {
+  const { kind, holders, count: total } = recipe;
+  const size = holders !== undefined && total > 1 && `, ${number(total)} in all`;
+  return [isDeadlocked && badge("deadlock", "bad"), h("span.muted", {}, kind, size)];
+}
+
+const body = (recipe, rows) => h("div.rows", {}, KINDS[recipe.kind][1]({ ...recipe, rows }));
+
 /** Returns the card of `recipe`, with only the given `rows`. */
 export function recipeCard(recipe, rows, isDeadlocked) {
-  const { path, kind, count: total = 0 } = recipe;
+  const { path, count: total = 0 } = recipe;
   const element = card(
     pathLink(path),
-    [isDeadlocked && badge("deadlock", "bad"), h("span.muted", {}, kind)],
-    h("div.rows", {}, KINDS[kind][1]({ ...recipe, rows })),
-    total > rows.length && note(`${number(total - rows.length)} not shown`),
+    heading(recipe, isDeadlocked),
+    body(recipe, rows),
+    total > rows.length && note(`Showing ${number(rows.length)} of ${number(total)}.`),
   );
   element.dataset.path = path;
   element.dataset.key = path;
   return element;
+}
+
+/** Returns the pieces of text that the card of `recipe` shows outside its rows. */
+export function cardWords(recipe, isDeadlocked) {
+  const element = h("div", {}, pathLink(recipe.path), heading(recipe, isDeadlocked));
+  element.append(body(recipe, []));
+  const walker = document.createTreeWalker(element, NodeFilter.SHOW_TEXT);
+  const words = [recipe.path];
+  while (walker.nextNode()) words.push(walker.currentNode.data);
+  return words;
+}
+
+/** The same for one row, apart from its number and age. It does not build the row. */
+export function rowWords(member, recipe) {
+  const { role, detail, ambiguity } = member;
+  const owner = member.path ? [ownerOf(member), sessionOf(member)] : [member.label];
+  return [stateOf(member, recipe), role, detail, ambiguity, ...owner];
+}
+
+const ownerOf = ({ label }) => label || "(no data)";
+
+function sessionOf({ session }) {
+  if (session === null) return "session unknown";
+  return session === "0x0" ? "no session" : session;
 }
 
 function stateBadge(member, recipe) {
@@ -70,13 +102,16 @@ function stateBadge(member, recipe) {
 
 function members(recipe) {
   const memberRow = (member) => {
-    const { path, label, session } = member;
+    const { path, place, role, age_ms: age } = member;
     return row(
       path,
-      stateBadge(member, recipe),
-      h("a.owner", { href: nodeLink(path) }, label || "(no data)"),
-      h("span.mono.muted", { title: "Session" }, session === "0x0" ? "no session" : session),
-      h("span", { title: "Age of the node" }, duration(member.age_ms)),
+      [place && h("span.place.muted", {}, number(place)), stateBadge(member, recipe)],
+      [
+        h("a.owner", { href: nodeLink(path) }, ownerOf(member)),
+        role && h("span.role.muted", {}, role),
+      ],
+      h("span.mono.muted", { title: "Session" }, sessionOf(member)),
+      h("span", { title: "Age of the node" }, age === null ? "age unknown" : duration(age)),
     );
   };
   return table([], recipe.rows.map(memberRow));

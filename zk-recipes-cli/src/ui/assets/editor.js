@@ -1,6 +1,6 @@
 // The field in which a node's data is edited, as text or in hexadecimal.
 
-import { decodeText, encodeText, fromHex, isPlainText, toHex } from "./bytes.js";
+import { areEqual, decodeText, encodeText, fromHex, isPlainText, toHex } from "./bytes.js";
 import { h, patch } from "./dom.js";
 import { sentence } from "./format.js";
 import { Lines } from "./lines.js";
@@ -17,6 +17,7 @@ export class Editor {
   #radios;
   #format;
   #lines;
+  #loaded;
 
   constructor(bytes, prefersHex = false) {
     this.#radios = FORMATS.map((value) =>
@@ -36,11 +37,18 @@ export class Editor {
 
   /** Replaces the input. Data with control characters, which would not show, opens in hex. */
   load(bytes, prefersHex = this.#format === "Hex") {
+    this.#loaded = bytes;
     this.#show(bytes, prefersHex || !isPlainText(bytes) ? "Hex" : "Text");
   }
 
   get isText() {
     return this.#format === "Text";
+  }
+
+  /** Whether the input differs from the data that was loaded. */
+  get isChanged() {
+    const bytes = this.#parse();
+    return !bytes || !areEqual(bytes, this.#loaded);
   }
 
   focus() {

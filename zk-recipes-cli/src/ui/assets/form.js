@@ -2,6 +2,7 @@
 
 import { post } from "./api.js";
 import { h } from "./dom.js";
+import { showPath } from "./format.js";
 import { announce, describeFailure, dismissSuccesses } from "./outcomes.js";
 import { requestRefresh, selectedPath } from "./route.js";
 import { button, notice } from "./widgets.js";
@@ -10,11 +11,19 @@ import { button, notice } from "./widgets.js";
 const NODE_CHANGED = 412;
 const PENDING = "Waiting for the reply. Closing the dialog does not cancel the change.";
 
-/** The forms whose writes await a reply, which leaving the page would lose. */
-const pending = new Set();
+/** The forms that are open, or that a notice can reopen. */
+const forms = new Set();
 addEventListener("beforeunload", (event) => {
-  if (pending.size > 0) event.preventDefault();
+  if ([...forms].some((form) => form.isUnfinished)) event.preventDefault();
 });
+
+/** The first click of a double click can put a button under the second. */
+function ignoreRepeatedClick(event) {
+  if (event.detail > 1 && event.target.closest("button")) {
+    event.preventDefault();
+    event.stopPropagation();
+  }
+}
 
 export class Form {
   #title;
@@ -29,10 +38,16 @@ export class Form {
   /** What the page says once the dialog is closed, if a write is pending or may have applied. */
   #caveat = null;
   #notice = null;
+  #isPending = false;
+  #hasInput;
 
-  /** Opens a form that stays open, with its input, until `finish` is called. */
-  constructor(title, fields, verb, submit) {
+  /**
+   * Opens a form that stays open, with its input, until `finish` is called.
+   * `hasInput` tells whether the user has typed anything.
+   */
+  constructor(title, fields, verb, submit, hasInput = () => false) {
     this.#title = title;
+    this.#hasInput = hasInput;
     this.#fields = h("fieldset.stack", {}, fields);
     this.#submit = h("button.primary", { type: "submit" }, verb);
     const onsubmit = (event) => {
@@ -46,8 +61,20 @@ export class Form {
       h("h3", {}, title),
       h("form.stack", { onsubmit }, this.#fields, this.#message, actions),
     );
+    this.#dialog.addEventListener("click", ignoreRepeatedClick, { capture: true });
+    // A browser may refuse to cancel the event of a second Escape, but not the key itself.
+    this.#dialog.addEventListener("keydown", (event) => {
+      if (event.key === "Escape" && !event.isComposing) this.#onEscape(event);
+    });
+    this.#dialog.addEventListener("cancel", (event) => this.#onEscape(event));
     dismissSuccesses();
     this.#open();
+  }
+
+  /** Whether leaving the page would lose input, or the reply to a write. */
+  get isUnfinished() {
+    const isReachable = this.#dialog.open || this.#notice?.isConnected;
+    return this.#isPending || Boolean(isReachable && this.#hasInput());
   }
 
   /** Whether an earlier attempt ended with an unknown outcome. */
@@ -72,7 +99,8 @@ export class Form {
    */
   async send(write, { success, nextUrl, onConflict }) {
     if (selectedPath() !== this.#path) {
-      throw new Error(`the page no longer shows ${this.#path}; go back to it, and try again`);
+      const path = showPath(this.#path);
+      throw new Error(`the page no longer shows ${path}; go back to it, and try again`);
     }
     const earlierCaveat = this.#caveat;
     this.#caveat = "Waiting for the reply.";
@@ -99,6 +127,7 @@ export class Form {
     this.#caveat = null;
     this.#dialog.close();
     this.#notice?.remove();
+    forms.delete(this);
     announce("good", text);
   }
 
@@ -113,12 +142,8 @@ export class Form {
   }
 
   #setPending(isPending) {
-    if (isPending) {
-      pending.add(this);
-      this.#showMessage(notice("info", PENDING));
-    } else {
-      pending.delete(this);
-    }
+    this.#isPending = isPending;
+    if (isPending) this.#showMessage(notice("info", PENDING));
     this.#fields.disabled = isPending;
     this.#submit.disabled = isPending;
     this.#cancel.textContent = isPending ? "Close" : "Cancel";
@@ -132,13 +157,22 @@ export class Form {
 
   #open() {
     this.#notice?.remove();
+    forms.add(this);
     document.body.append(this.#dialog);
     this.#dialog.showModal();
   }
 
+  #onEscape(event) {
+    // With a caveat, the page keeps the input behind a notice.
+    if (!event.cancelable || this.#caveat || !this.#hasInput()) return;
+    event.preventDefault();
+    if (confirm("Discard your input?")) this.#dialog.close();
+  }
+
   #onClose() {
     this.#dialog.remove();
-    if (this.#caveat) this.#announce(pending.has(this) ? "info" : "bad", this.#caveat);
+    if (this.#caveat) this.#announce(this.#isPending ? "info" : "bad", this.#caveat);
+    else forms.delete(this);
   }
 
   #announce(tone, text) {

@@ -1,11 +1,19 @@
 // Formatting of untrusted text, numbers and times.
 
 const INVISIBLE = /[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu;
+/** The spaces at either end of a name, and those that a browser would collapse into one. */
+const HIDDEN_SPACES = /(?<=^|\/)\s+|\s+(?=\/|$)|\s{2,}/gu;
+
+const escape = (char) => `\\u{${char.codePointAt(0).toString(16)}}`;
 
 /** Escapes control, bidirectional and zero-width characters, which could disguise a name. */
 export function visible(text, keep = "") {
-  const escape = (char) => `\\u{${char.codePointAt(0).toString(16)}}`;
   return text.replace(INVISIBLE, (char) => (keep.includes(char) ? char : escape(char)));
+}
+
+/** Escapes the spaces in a path or name that would make it look like another one. */
+export function showPath(path) {
+  return path.replace(HIDDEN_SPACES, (spaces) => [...spaces].map(escape).join(""));
 }
 
 /** Counts the characters that `visible` escapes, other than those in `keep`. */

@@ -1,7 +1,7 @@
 // The recipes view: possible deadlocks, then the recipes that match the filter, blocked ones first.
 
 import { get } from "./api.js";
-import { GROUPS, groupOf, recipeCard, stateOf } from "./cards.js";
+import { GROUPS, cardWords, groupOf, recipeCard, rowWords } from "./cards.js";
 import { expireButton } from "./demo.js";
 import { h } from "./dom.js";
 import { focusedKey } from "./focus.js";
@@ -27,7 +27,14 @@ const UNCERTAIN_CYCLE = [
   "Harmless if these are kazoo Elections or independent threads",
 ];
 
-export const load = () => get("recipes");
+export async function load() {
+  const report = await get("recipes");
+  // A contender keeps its number when the filter hides those before it.
+  for (const { holders, rows } of report?.recipes ?? []) {
+    if (holders !== undefined) rows.forEach((one, index) => (one.place = index + 1));
+  }
+  return report;
+}
 
 export function render(report, { params, status, placeholder }) {
   if (!report) return placeholder;
@@ -39,7 +46,7 @@ export function render(report, { params, status, placeholder }) {
   const inGroup = report.recipes.filter((recipe) => !group || groupOf(recipe) === group);
   const matches = inGroup
     .sort((a, b) => rank(a) - rank(b) || groupRank(a) - groupRank(b))
-    .map((recipe) => ({ recipe, rows: matchingRows(recipe, text) }))
+    .map((recipe) => ({ recipe, rows: matchingRows(recipe, text, stuck.has(recipe.path)) }))
     .filter(({ rows }) => rows !== null);
   const pages = Math.ceil(matches.length / PAGE_CARDS);
   const page = Math.max(0, Math.min(wantedPage(matches, params), pages - 1));
@@ -66,7 +73,6 @@ export function render(report, { params, status, placeholder }) {
     h("div.grid", {}, cards),
     matches.length === 0 && noMatches(report),
     pager(page, pages),
-    report.scan.is_complete && h("p.muted", {}, scanSummary(report.scan)),
   ];
 }
 
@@ -87,11 +93,11 @@ function urgency(recipe) {
 }
 
 /** Returns the rows to show for the lowercase filter `text`, or `null` if nothing matches. */
-function matchingRows(recipe, text) {
-  const contains = (...values) => values.some((value) => value?.toLowerCase().includes(text));
-  const { path, kind, error, warnings = [], facts = [], rows } = recipe;
-  if (contains(path, kind, error, ...warnings, ...facts.flat())) return rows;
-  const isMatch = (one) => contains(one.label, one.session, one.detail, stateOf(one, recipe));
+function matchingRows(recipe, text, isDeadlocked) {
+  const contains = (values) => values.some((value) => value?.toLowerCase().includes(text));
+  const { rows } = recipe;
+  if (text === "" || contains(cardWords(recipe, isDeadlocked))) return rows;
+  const isMatch = (one) => contains(rowWords(one, recipe));
   if (!rows.some(isMatch)) return null;
   return rows.filter((one, index) => index < KEPT_ROWS || isMatch(one));
 }
@@ -110,13 +116,17 @@ function groupChips(recipes, selected) {
   return h("div.chips", {}, [undefined, ...GROUPS].map(chip));
 }
 
+/** The notice about the scan is always there, so that the cards stay in place when it changes. */
 function scanNotices({ error, scan }) {
+  let warning = null;
+  if (!scan.is_complete) {
+    warning = "Recipes and deadlocks may be missing. ";
+  } else if (scan.age_ms > MAX_SCAN_AGE_MS) {
+    warning = `Recipes from the last ${duration(scan.age_ms)} may be missing. `;
+  }
   return [
     error && notice("bad", sentence(error)),
-    scan.is_complete
-      ? scan.age_ms > MAX_SCAN_AGE_MS &&
-        notice("warn", `Recipes from the last ${duration(scan.age_ms)} may be missing.`)
-      : notice("warn", "Recipes and deadlocks may be missing. ", scanSummary(scan)),
+    notice(warning ? "warn" : "plain", warning, scanSummary(scan)),
   ];
 }
 
@@ -134,14 +144,16 @@ function noMatches({ recipes, scan }) {
 }
 
 function cycle({ waits, count: total }, status, [element, title, explanation]) {
-  const party = ({ label, session }) => h("strong", { title: session }, label || session);
+  const party = ({ label, session }) => [
+    h("strong", {}, label || session),
+    label && h("span.mono.muted", {}, ` (${session})`),
+  ];
   const keyOf = ({ waiter, lock }) => `${waiter.session} ${lock}`;
   const waitRow = (wait) => {
     const { waiter, lock, holder } = wait;
     return row(
       keyOf(wait),
       [party(waiter), " waits for ", pathLink(lock), ", held by ", party(holder)],
-      h("span.mono.muted", {}, waiter.session),
       status.demo && expireButton(waiter.session),
     );
   };

@@ -4,7 +4,7 @@ import { get } from "./api.js";
 import { isPlainText } from "./bytes.js";
 import { h } from "./dom.js";
 import { focusedKey } from "./focus.js";
-import { count, duration, number, scanSummary, sentence } from "./format.js";
+import { count, duration, number, scanSummary, sentence, showPath } from "./format.js";
 import { describeSize, formatsOf, readNode, showData } from "./node.js";
 import { baseName, childPath, parentPath } from "./path.js";
 import { link, nodeLink, relink, requestRefresh } from "./route.js";
@@ -86,7 +86,8 @@ function breadcrumbs(path) {
   const names = path.split("/").slice(1).filter(Boolean);
   const crumb = (name, depth) => {
     const href = link("tree", { path: `/${names.slice(0, depth).join("/")}` });
-    return h("a", { href, "data-key": href, rel: depth === names.length - 1 && "up" }, name);
+    const rel = depth === names.length - 1 && "up";
+    return h("a", { href, "data-key": href, rel }, showPath(name));
   };
   return h("nav.crumbs.mono", { "aria-label": "Path" }, ["root", ...names].map(crumb));
 }
@@ -116,7 +117,7 @@ function searchBox({ search, text }) {
 function item(name, href, isSelected, ...badges) {
   const current = isSelected && "true";
   const attributes = { href, "data-key": name, "data-item": "", "aria-current": current };
-  return h("a", attributes, h("span.mono.name", {}, name), badges);
+  return h("a", attributes, h("span.mono.name", {}, showPath(name)), badges);
 }
 
 function results(search, selected) {
@@ -139,7 +140,7 @@ function results(search, selected) {
 
 function children(listing, params, placeholder) {
   const parent = listedPath(params);
-  const title = h("span.mono", {}, parent);
+  const title = h("span.mono", {}, showPath(parent));
   const filter = filterBox(params.filter ?? "", "Filter children");
   if (!listing) return card(title, null, filter, placeholder);
   if (listing.error) return card(title, null, empty("Cannot list the children", listing.error));

@@ -1,7 +1,7 @@
 // The elements that several views share.
 
 import { h } from "./dom.js";
-import { number } from "./format.js";
+import { number, showPath } from "./format.js";
 import { link, relink } from "./route.js";
 
 export const badge = (text, tone = "plain") => h(`span.badge.${tone}`, {}, text);
@@ -16,7 +16,7 @@ export const note = (...content) => h("p.note", {}, content);
 export const notice = (tone, ...content) => h(`div.notice.${tone}`, {}, content);
 
 export const pathLink = (path) =>
-  h("a.mono", { href: link("tree", { path }), "data-item": "" }, path);
+  h("a.mono", { href: link("tree", { path }), "data-item": "" }, showPath(path));
 
 /** Returns a row of a table. `key` names the thing that it shows. */
 export function row(key, ...cells) {

@@ -5,7 +5,7 @@ import { areEqual, isPlainText, jsonError, toBase64 } from "./bytes.js";
 import { h } from "./dom.js";
 import { Editor } from "./editor.js";
 import { Form } from "./form.js";
-import { count } from "./format.js";
+import { count, showPath } from "./format.js";
 import { describeSize, readNode, showData } from "./node.js";
 import { childPath, parentPath } from "./path.js";
 import { link, nodeLink } from "./route.js";
@@ -35,24 +35,28 @@ function create(parent) {
   const editor = new Editor(new Uint8Array());
   const hint = h("p.muted", {}, "The node is persistent, with the open ACL world:anyone:cdrwa.");
   const fields = [h("label", {}, "Name", name), editor.element, hint];
-  const form = new Form(`Add a child to ${parent}`, fields, "Create", () => {
+  const hasInput = () => name.value !== "" || editor.isChanged;
+  const form = new Form(`Add a child to ${showPath(parent)}`, fields, "Create", send, hasInput);
+
+  function send() {
     const path = childPath(parent, name.value);
     const write = { op: "create", path, data: toBase64(editor.bytes()) };
-    return form.send(write, { success: `Created ${path}.`, nextUrl: nodeLink(path) });
-  });
+    return form.send(write, { success: `Created ${showPath(path)}.`, nextUrl: nodeLink(path) });
+  }
 }
 
 /** Edits `node`, which is replaced by a later version once the user has seen that one. */
 function edit(node, prefersHex) {
   const { path } = node;
   const editor = new Editor(node.bytes, prefersHex);
-  const form = new Form(`Edit ${path}`, editor.element, "Save", save);
+  const shown = showPath(path);
+  const form = new Form(`Edit ${shown}`, editor.element, "Save", save, () => editor.isChanged);
   editor.focus();
 
   function save() {
     const bytes = editor.bytes();
     if (areEqual(bytes, node.bytes) && !form.mayHaveWritten) {
-      const version = `version ${node.stat.dataVersion} of ${path}`;
+      const version = `version ${node.stat.dataVersion} of ${shown}`;
       return form.finish(`Your input equals ${version}, so nothing was written.`);
     }
     const warning = describeRisk(node.bytes, bytes, editor.isText);
@@ -62,7 +66,7 @@ function edit(node, prefersHex) {
 
   function send() {
     const bytes = editor.bytes();
-    const success = `Saved ${count(bytes.length, "byte")} to ${path}.`;
+    const success = `Saved ${count(bytes.length, "byte")} to ${shown}.`;
     const write = { op: "set", data: toBase64(bytes), ...target(node) };
     return form.send(write, { success, onConflict });
   }
@@ -100,7 +104,7 @@ function describeRisk(before, after, isText) {
 function remove(node) {
   const { path } = node;
   const hint = paragraph("This cannot be undone. It fails if another client changes the node.");
-  const form = new Form(`Delete ${path}`, hint, "Delete", () => send(node));
+  const form = new Form(`Delete ${showPath(path)}`, hint, "Delete", () => send(node));
   if (node.stat.ephemeralOwner !== NO_SESSION) askFirst(node);
 
   async function askFirst(seen, conflict) {
@@ -114,7 +118,7 @@ function remove(node) {
     return form.send(
       { op: "delete", ...target(seen) },
       {
-        success: `Deleted ${path}.`,
+        success: `Deleted ${showPath(path)}.`,
         nextUrl: link("tree", { path: parentPath(path) }),
         onConflict: async () => {
           const current = await readAgain(path);
@@ -127,7 +131,7 @@ function remove(node) {
 
 /** Reads the node at `path` after a conflict. */
 async function readAgain(path) {
-  const failure = `${path} has changed since you opened it, and cannot be read again`;
+  const failure = `${showPath(path)} has changed since you opened it, and cannot be read again`;
   const current = await readNode(path).catch((error) => {
     throw new Error(`${failure}: ${error.message}`);
   });
@@ -162,7 +166,7 @@ async function describeOwner({ path, stat }) {
   const role = holds ? "holds" : "waits for, and may soon hold,";
   return [
     owner,
-    ` ${role} the ${kind} ${recipe} with this node. `,
+    ` ${role} the ${kind} ${showPath(recipe)} with this node. `,
     "If the owner does not notice the deletion, two clients may act as the holder.",
   ];
 }

@@ -29,7 +29,7 @@ pub(super) async fn publish(client: &Client, barriers: &[ZPathBuf], feed: &Feed)
     loop {
         feed.wait_for_demand().await;
         let mut scan_cost = Cost::default();
-        if client.state().is_connected() {
+        if let connection @ Some(_) = current_connection(client) {
             let scanned = discovery.advance(client, interval, &mut scan_cost).await;
             let read_at = Instant::now();
             let mut cost = Cost::default();
@@ -37,12 +37,19 @@ pub(super) async fn publish(client: &Client, barriers: &[ZPathBuf], feed: &Feed)
             if let Err(error) = scanned {
                 report.error = Some(format!("failed to scan for recipes: {}", describe(&error)));
             }
-            // During an outage, the last complete report is more useful than a list of errors.
-            if client.state().is_connected() {
+            // The last complete report is more useful than the errors of an outage, also if that
+            // has ended in the meantime.
+            if current_connection(client) == connection {
                 feed.publish(read_at, &report);
             }
             interval = cost.pause().max(REFRESH_INTERVAL);
         }
         sleep(scan_cost.pause().max(interval)).await;
     }
+}
+
+/// Returns a value that differs for each connection of `client`, or `None` between two of them.
+fn current_connection(client: &Client) -> Option<u64> {
+    let health = client.health();
+    health.state.is_connected().then_some(health.reconnects)
 }

@@ -151,8 +151,11 @@ impl Reading<'_> {
                 "holders": holders.len(),
                 "count": participants.len(),
             });
-            let rows = holders.into_iter().chain(waiters).map(Row::contender);
-            let rows = self.budget.take(rows);
+            let is_shared = inspect::is_shared(*kind, participants);
+            let rows = holders.into_iter().chain(waiters);
+            let rows = self
+                .budget
+                .take(rows.map(|one| Row::contender(one, is_shared)));
             self.add(path, fields, rows);
         }
         if contenders.by_recipe.is_empty() {

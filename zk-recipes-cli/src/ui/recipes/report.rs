@@ -9,7 +9,7 @@ use super::MAX_PATH_BYTES;
 use crate::inspect::deadlock::{Cycle, Party};
 use crate::inspect::occupancy::OwnedNode;
 use crate::inspect::scan::Coverage;
-use crate::inspect::{child_path, label, participant_label};
+use crate::inspect::{child_path, is_reader, label, participant_label};
 use crate::output::view::SummaryRow;
 use crate::ui::load::millis;
 
@@ -47,8 +47,9 @@ pub(super) enum Row {
     Node {
         path: String,
         label: String,
-        session: String,
-        age_ms: u64,
+        /// `None` if the server hides it, like the age.
+        session: Option<String>,
+        age_ms: Option<u64>,
         #[serde(flatten)]
         state: NodeState,
     },
@@ -60,6 +61,8 @@ pub(super) enum Row {
 pub(super) enum NodeState {
     Contender {
         holds: bool,
+        /// Whether it is a reader or a writer, if the lock has both kinds.
+        role: Option<&'static str>,
         ambiguity: Option<String>,
     },
     Instance {
@@ -69,14 +72,21 @@ pub(super) enum NodeState {
 }
 
 impl Row {
-    pub(super) fn contender(participant: &Participant) -> Self {
+    pub(super) fn contender(participant: &Participant, is_shared: bool) -> Self {
+        let is_known = participant.has_metadata();
+        let role = if is_reader(participant) {
+            "reader"
+        } else {
+            "writer"
+        };
         Self::Node {
             path: link(participant.path.as_str()),
             label: participant_label(participant),
-            session: participant.session.to_string(),
-            age_ms: millis(participant.age),
+            session: is_known.then(|| participant.session.to_string()),
+            age_ms: is_known.then(|| millis(participant.age)),
             state: NodeState::Contender {
                 holds: participant.is_holder(),
+                role: is_shared.then_some(role),
                 ambiguity: participant.ambiguity.map(|ambiguity| ambiguity.to_string()),
             },
         }
@@ -105,8 +115,8 @@ impl Row {
         Self::Node {
             path: link(&child_path(parent, &node.name)),
             label: node.label,
-            session: node.session.to_string(),
-            age_ms: millis(node.age),
+            session: Some(node.session.to_string()),
+            age_ms: Some(millis(node.age)),
             state,
         }
     }

@@ -140,6 +140,35 @@ async fn silent_server_is_reported_before_the_client_gives_up_on_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn refresh_that_outlasts_an_outage_does_not_replace_the_locks_with_errors() {
+    const LOCKS: usize = 48;
+    let fixture = Fixture::start();
+    let client = fixture.client().await;
+    for lock in 0..LOCKS {
+        create_contender(&client, &format!("/{lock}/{CURATOR_PREFIX}lock-"), "").await;
+    }
+    let proxy = Proxy::start(fixture.addr);
+    let mut command = zk(proxy.addr(), &["ui", "--port", "0"]);
+    command.env("ZK_CONNECTION_TIMEOUT", "1s");
+    let console = Console::attach(Process::spawn(command));
+    let locks = |report: &Value| kinds(report).iter().filter(|it| it.1 == "mutex").count();
+    let age_ms = |report: &Value| report["age_ms"].as_u64().unwrap();
+    console.wait_for("recipes", |report| locks(report) == LOCKS);
+
+    proxy.refuse(true);
+    proxy.disconnect_at_request(OpCode::GET_CHILDREN2, 1, RequestFate::Delivered);
+    let interrupted = console.wait_for("recipes", |_| proxy.accepted() > 1);
+    // By then the refresh has given up on some locks, and not yet tried the others.
+    let outage_end = age_ms(&interrupted) + 2_500;
+    console.wait_for("recipes", |report| age_ms(report) > outage_end);
+    proxy.heal();
+    console.wait_for("recipes", |report| {
+        assert_eq!(locks(report), LOCKS, "{report}");
+        age_ms(report) < 2_000
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn contender_is_named_and_revealed_among_its_siblings() {
     let fixture = Fixture::start();
     let client = fixture.client().await;

@@ -161,6 +161,26 @@ impl Browser {
         self.act_on(&first(selector), "value", &json!({ "text": text }));
     }
 
+    /// Sends the second click of a double click to the element that matches.
+    #[track_caller]
+    pub(super) fn click_again(&self, selector: &str) {
+        self.wait_for(&first(selector));
+        let area = self.eval(&format!("{}.getBoundingClientRect()", first(selector)));
+        let [x, y] = ["x", "y"].map(|axis| area[axis].as_f64().expect("it is a number") + 5.0);
+        for kind in ["mousePressed", "mouseReleased"] {
+            let params = json!({ "type": kind, "x": x, "y": y, "button": "left", "clickCount": 2 });
+            let command = json!({ "cmd": "Input.dispatchMouseEvent", "params": params });
+            self.command("goog/cdp/execute", &command);
+        }
+    }
+
+    /// Closes the browser's own prompt, which must be open.
+    #[track_caller]
+    pub(super) fn close_prompt(&self, accept: bool) {
+        let route = if accept { "accept" } else { "dismiss" };
+        self.command(&format!("alert/{route}"), &json!({}));
+    }
+
     /// Presses a key in the focused element.
     pub(super) fn press(&self, key: &str) {
         let actions = ["keyDown", "keyUp"].map(|kind| json!({ "type": kind, "value": key }));

@@ -4,7 +4,7 @@ use serde_json::json;
 use zk_client::CreateMode;
 
 use super::{Scene, sign_in};
-use crate::participants::{CURATOR_PREFIX, create_contender};
+use crate::participants::{CURATOR_PREFIX, create_contender, create_unreadable_contender};
 use crate::support::Fixture;
 use crate::ui::Console;
 use crate::ui::webdriver::{Browser, ENTER};
@@ -98,6 +98,51 @@ async fn blocked_lock_comes_first_and_filter_finds_its_last_waiter() {
     browser.type_into("#filter", "Worker-69");
     let owners = "all('.owner').map((e) => e.textContent.replace('worker-', '')).join()";
     browser.wait_for(&format!("{owners} === '0,1,2,69'"));
+    let places = "all('.place').map((e) => e.textContent).join()";
+    assert_eq!(browser.eval(places), "1,2,3,70");
+    browser.wait_for_text("[data-path='/z']", "Showing 4 of 70.");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Chromium and chromedriver"]
+async fn cards_say_who_is_who_and_the_filter_finds_their_words() {
+    let scene = Scene::start().await;
+    let browser = &scene.browser;
+    let (ada, bob) = (&scene.client, &scene.fixture.client().await);
+    for (client, name, owner) in [
+        (ada, "a/{}lock-", "ada"),
+        (bob, "b/{}lock-", "bob"),
+        (ada, "b/{}lock-", "ada"),
+        (bob, "a/{}lock-", "bob"),
+        (ada, "rw/{}__READ__", "report"),
+        (ada, "rw/{}__READ__", "backup"),
+        (bob, "w/{}__WRIT__", "import"),
+        (ada, "gate/5f1dc0e7e8f34ac1a2b7a09c2bd2e3b7", ""),
+    ] {
+        let path = format!("/{}", name.replace("{}", CURATOR_PREFIX));
+        if owner.is_empty() {
+            let create = client.create(path, "").mode(CreateMode::Ephemeral);
+            create.with_parents().await.unwrap();
+        } else {
+            create_contender(client, &path, owner).await;
+        }
+    }
+    create_unreadable_contender(ada, &format!("/secret/{CURATOR_PREFIX}lock-")).await;
+    let (first, second) = (ada.session_id(), bob.session_id());
+    let wait = format!("ada ({first}) waits for /b, held by bob ({second})");
+    browser.wait_for_text(".deadlock", &wait);
+    browser.wait_for_text("[data-path='/secret']", "session unknownage unknown");
+    for (word, paths) in [
+        ("deadlock", "/a,/b"),
+        ("closed", "/gate"),
+        ("reader", "/rw"),
+        ("writer", "/w"),
+        ("unreadable", "/secret"),
+    ] {
+        browser.open(&format!("{}#/recipes?filter={word}", scene.console.base));
+        let shown = "all('[data-path]').map((e) => e.dataset.path).join()";
+        browser.wait_for(&format!("{shown} === '{paths}'"));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

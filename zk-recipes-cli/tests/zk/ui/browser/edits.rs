@@ -295,3 +295,70 @@ async fn dialog_does_not_write_once_the_url_names_another_node() {
     assert_eq!(scene.data("/a").await, b"old");
     assert_eq!(scene.input(), "older");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Chromium and chromedriver"]
+async fn second_click_of_a_double_click_confirms_nothing() {
+    let scene = Scene::start().await;
+    let browser = &scene.browser;
+    scene.client.create("/a", "").await.unwrap();
+    scene.open_node("/a");
+    browser.click("#delete");
+    browser.click_again(SUBMIT);
+    assert_eq!(
+        browser.eval("all('dialog[open] #cancel')[0].textContent"),
+        "Cancel"
+    );
+    assert_eq!(scene.proxy.request_count(OpCode::DELETE), 0);
+    browser.click(SUBMIT);
+    browser.wait_for_text("#outcomes", "Deleted /a.");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Chromium and chromedriver"]
+async fn escape_and_reload_ask_before_they_drop_input() {
+    let scene = Scene::start().await;
+    let browser = &scene.browser;
+    let asks_on_reload = "!dispatchEvent(new Event('beforeunload', { cancelable: true }))";
+    scene.edit("/a", b"old").await;
+    assert_eq!(browser.eval(asks_on_reload), false);
+    browser.press(ESCAPE);
+    browser.wait_for("all('dialog').length === 0");
+
+    browser.click("#edit");
+    browser.type_into("textarea", "er");
+    scene.client.set_data("/a", "theirs").await.unwrap();
+    browser.click(SUBMIT);
+    browser.wait_for_text("dialog pre", "theirs");
+    assert_eq!(browser.eval(asks_on_reload), true);
+    for _ in 0..2 {
+        browser.press(ESCAPE);
+        browser.close_prompt(false);
+        assert_eq!(scene.input(), "older");
+    }
+    browser.press(ESCAPE);
+    browser.close_prompt(true);
+    browser.wait_for("all('dialog').length === 0");
+    assert_eq!(browser.eval(asks_on_reload), false);
+
+    browser.click("#create");
+    browser.type_into("[name=name]", "child");
+    assert_eq!(browser.eval(asks_on_reload), true);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Chromium and chromedriver"]
+async fn spaces_around_a_name_are_visible() {
+    let scene = Scene::start().await;
+    let browser = &scene.browser;
+    for path in ["/app", "/app/ cfg", "/app/a b", "/app/cfg", "/app/cfg "] {
+        scene.client.create(path, "").await.unwrap();
+    }
+    browser.open(&format!("{}#/tree?path=/app", scene.console.base));
+    browser.click(".list [data-key='cfg ']");
+    let names = browser.eval("all('.list .name').map((e) => e.textContent)");
+    assert_eq!(names, json!(["\\u{20}cfg", "a b", "cfg", "cfg\\u{20}"]));
+    browser.wait_for_text(".crumbs", "cfg\\u{20}");
+    browser.click("#node[data-key='/app/cfg '] #delete");
+    browser.wait_for_text("dialog h3", "Delete /app/cfg\\u{20}");
+}

@@ -83,10 +83,7 @@ fn demo_follows_session_expiry_leader_kill_and_quorum_loss() {
     ] {
         browser.wait_for_text(&format!("[data-path='{path}']"), text);
     }
-    browser.wait_for_text(
-        ".deadlock",
-        "billing waits for /locks/ledger, held by refunds",
-    );
+    browser.wait_for_text(".deadlock", ") waits for /locks/ledger, held by refunds (");
     browser.click(".deadlock [data-action=expire]");
     browser.wait_for("all('.deadlock').length === 0");
 
