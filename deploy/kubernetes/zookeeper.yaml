@@ -99,6 +99,8 @@ spec:
   # With Parallel, a rolling update can delete a pod while another is down; see ../README.md.
   updateStrategy:
     type: OnDelete
+    # Clears the default of an existing StatefulSet, beside which the API server refuses OnDelete.
+    rollingUpdate: null
   selector:
     matchLabels:
       app.kubernetes.io/name: zk

@@ -206,12 +206,14 @@ tests:
               summary: The server keeps rejecting connections; check maxClientCnxns.
 
   - name: ZooKeeperAuthenticationFailures
-    interval: 14s
+    interval: 59s
     input_series:
       - series: auth_failed_count{job="zookeeper", instance="bad"}
-        values: 5x55 16x20
+        values: 5x12 16x5
       - series: auth_failed_count{job="zookeeper", instance="good"}
-        values: 5x55 15x20
+        values: 5x12 15x5
+      - series: auth_failed_count{job="zookeeper", instance="good-after-restart"}
+        values: 500x12 0 10x4
     alert_rule_test:
       - eval_time: 15m
         alertname: ZooKeeperAuthenticationFailures

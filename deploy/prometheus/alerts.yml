@@ -99,7 +99,10 @@ groups:
           summary: The server keeps rejecting connections; check maxClientCnxns.
 
       - alert: ZooKeeperAuthenticationFailures
-        expr: increase(auth_failed_count{job=~"zookeeper.*"}[5m]) >= 11
+        # `increase` extrapolates, which turns 10 failures into 12.5 with one scrape a minute.
+        expr: >
+          auth_failed_count{job=~"zookeeper.*"}
+          - min_over_time(auth_failed_count{job=~"zookeeper.*"}[5m]) > 10
         labels: {severity: warning}
         annotations:
           summary: More than 10 client authentications failed in 5 minutes.

@@ -447,4 +447,5 @@ fn supervisors_neither_give_up_nor_take_the_quorum_away() {
     assert_eq!(value(&unit, "\nStartLimitIntervalSec="), "0");
     let manifest = read("kubernetes/zookeeper.yaml");
     assert_eq!(value(&manifest, "updateStrategy:\n"), "type: OnDelete");
+    assert_eq!(value(&manifest, "\n    rollingUpdate:"), "null");
 }
