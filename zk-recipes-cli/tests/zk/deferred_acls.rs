@@ -55,8 +55,16 @@ fn parent_is_not_opened_to_anyone_unless_anyone_may_change_its_acl() {
     let fixture = Fixture::start();
     let output = import(&fixture, &tree("r"), "import /p");
     output.assert_error(1, "/p/a: permission denied (NoAuth)");
-    output.assert_stderr_has("--auth");
+    let remedy = "if /p is an incomplete copy, delete it, and rerun the command with any \
+                  credentials in --auth";
+    output.assert_stderr_has(remedy);
     assert_contains(&fixture.run_ok("stat /p"), "aclVersion = 0");
+
+    let line = format!("{AS_BOB} import /p");
+    import(&fixture, &tree("r"), &line).assert_error(1, remedy);
+    fixture.run_ok("delete /p");
+    import(&fixture, &tree("r"), &line).assert_exit(0, "");
+    assert_restored(&fixture, "/p", "r");
 }
 
 #[test]
@@ -95,14 +103,42 @@ fn failure_leaves_no_node_open_to_anyone() {
 }
 
 #[test]
-fn entry_of_another_user_is_not_taken_for_unfinished_work() {
-    let fixture = Fixture::start();
-    fixture.run_ok("create /p x world:anyone:ra,digest:eve:aGFzaA==:cdrwa");
-    let output = import(&fixture, &tree("ra"), &format!("{AS_BOB} import /p"));
-    output.assert_error(
-        1,
-        "/p: node already exists with different data or a different ACL",
-    );
+fn entry_of_an_owner_or_of_another_user_is_not_taken_for_unfinished_work() {
+    for entry in ["digest:eve:aGFzaA==:cdra", "auth::cdrwa"] {
+        let fixture = Fixture::start();
+        fixture.run_ok(&format!("{AS_BOB} create /p x world:anyone:ra,{entry}"));
+        let output = import(&fixture, &tree("ra"), &format!("{AS_BOB} import /p"));
+        output.assert_error(
+            1,
+            "/p: node already exists with different data or a different ACL",
+        );
+    }
+}
+
+#[test]
+fn rerun_finishes_the_tree_although_it_may_not_read_what_it_has_written() {
+    // The server masks the first ACL for Bob, and hides the node with the second.
+    for perms in ["r", ""] {
+        let fixture = Fixture::start();
+        let eve = r#""acl":[{"id":"eve:aGFzaA==","perms":"cdrwa","scheme":"digest"},"#;
+        let export =
+            record("", "r", Some(9)) + &record("/a", perms, None).replace(r#""acl":["#, eve);
+        let line = format!("{AS_BOB} import /p");
+        let truncated = (export.clone() + &record("/b", "r", None)).replacen(
+            '{',
+            r#"{"export_start":true,"#,
+            1,
+        );
+        import(&fixture, &truncated, &line).assert_error(1, "the ACL still has an entry");
+
+        let export = export + &record("/b", "r", None) + &record("/c", "r", None);
+        let rerun = import(&fixture, &export, &line);
+        rerun.assert_error(1, "zk: /p/a: node already exists and");
+        rerun.assert_stderr_has("1 node was written");
+        for path in ["/p", "/p/b", "/p/c"] {
+            fixture.assert_prints(&format!("getAcl {path}"), "world:anyone:r\n");
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

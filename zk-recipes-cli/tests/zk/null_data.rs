@@ -9,15 +9,28 @@ use crate::support::{Fixture, words};
 async fn create_tree(fixture: &Fixture) -> Client {
     let client = fixture.client().await;
     let null_client = client.with_empty_as_null();
-    null_client.create("/a", "").await.unwrap();
-    null_client.create("/a/null", "").await.unwrap();
-    client.create("/a/empty", "").await.unwrap();
+    null_client
+        .create("/a", "")
+        .await
+        .expect("the request succeeds");
+    null_client
+        .create("/a/null", "")
+        .await
+        .expect("the request succeeds");
+    client
+        .create("/a/empty", "")
+        .await
+        .expect("the request succeeds");
     client
 }
 
 async fn is_null(client: &Client, path: &str) -> bool {
-    client.sync(path).await.unwrap();
-    client.get_nullable_data(path).await.unwrap().is_none()
+    client.sync(path).await.expect("the request succeeds");
+    client
+        .get_nullable_data(path)
+        .await
+        .expect("the request succeeds")
+        .is_none()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

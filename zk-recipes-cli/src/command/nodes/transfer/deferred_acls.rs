@@ -14,6 +14,9 @@ use crate::failure::Failure;
 
 /// What the rest of a transfer needs on a parent. A rerun reads it, and so does advancing a counter.
 const NEEDED: Perms = Perms(Perms::READ.0 | Perms::CREATE.0 | Perms::DELETE.0);
+/// What an open node gives the client's identities. An owner's entry has WRITE too, so a rerun does
+/// not take that for its own.
+const OWN_PERMS: Perms = Perms(NEEDED.0 | Perms::ADMIN.0);
 /// The number of ACLs that are set at once.
 const MAX_CONCURRENT_WRITES: usize = 128;
 
@@ -80,7 +83,10 @@ impl<'a> DeferredAcls<'a> {
         }
         let entry = if self.identities().any(is_authenticated) {
             // The server replaces this entry with one for each identity.
-            Acl::creator_all()
+            Acl {
+                perms: OWN_PERMS,
+                ..Acl::creator_all()
+            }
         } else {
             entry_for_anyone(acl)?
         };
@@ -94,10 +100,9 @@ impl<'a> DeferredAcls<'a> {
         };
         let is_own = |entry: &Acl| {
             let mut identities = self.identities().filter(|own| is_authenticated(own));
-            entry.perms == Perms::ALL && identities.any(|own| matches(own, &entry.id))
+            entry.perms == OWN_PERMS && identities.any(|own| matches(own, &entry.id))
         };
-        let is_for_anyone = added == entry_for_anyone(acl).as_slice();
-        is_for_anyone || self.may_deny(acl) && added.iter().all(is_own)
+        added == entry_for_anyone(acl).as_slice() || added.iter().all(is_own)
     }
 
     /// Takes note that the node at `path` has been written, and must end up with `acl`.
@@ -111,9 +116,19 @@ impl<'a> DeferredAcls<'a> {
         }
     }
 
-    /// Returns whether the node at `path` has kept a denying ACL for lack of credentials.
-    pub(super) fn needs_credentials(&self, path: &str) -> bool {
-        self.parents.get(path).is_some_and(|parent| !parent.is_open)
+    pub(super) fn is_open(&self, path: &str) -> bool {
+        self.parents.get(path).is_some_and(|parent| parent.is_open)
+    }
+
+    /// Adds the remedy to a `denied` write below `path`, if that node has kept a denying ACL.
+    pub(super) fn explain(&self, path: &str, denied: Failure) -> Failure {
+        if self.is_open(path) || !self.parents.contains_key(path) {
+            return denied;
+        }
+        denied.with_note(format!(
+            "if {path} is an incomplete copy, delete it, and rerun the command with any \
+             credentials in --auth, which let it set that ACL last"
+        ))
     }
 
     /// Opens a node that already had its final ACL, if it can. Returns whether the node is open.
@@ -129,7 +144,7 @@ impl<'a> DeferredAcls<'a> {
         parent.is_open = true;
         match self.client.set_acl(path, acl).await {
             Err(error) if error.is_no_auth() || error.code() == Some(ErrorCode::INVALID_ACL) => {
-                self.parents.remove(path);
+                parent.is_open = false;
                 Ok(false)
             }
             result => result.map(|_| true),
