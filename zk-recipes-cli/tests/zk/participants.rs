@@ -281,7 +281,7 @@ async fn unreadable_holder_is_not_shown_as_an_orphan() {
     for field in ["session", "age_seconds", "token", "data"] {
         assert_contains(&json, &format!("\"{field}\":null"));
     }
-    fixture.assert_prints("leader /m", "leader /m id= token=unknown\n");
+    fixture.assert_prints("leader /m", "leader /m id=unknown token=unknown (NoAuth)\n");
 
     // The second lease is pending if the waiter is its owner, which the nodes do not show.
     create_contender(&client, &format!("/s/leases/{CURATOR_PREFIX}lease-"), "").await;

@@ -40,21 +40,27 @@ impl View for Acquired<'_> {
 pub(crate) struct Leader<'a> {
     pub(crate) path: &'a str,
     pub(crate) id: &'a [u8],
-    /// `None` if the server hides it.
+    /// `None` if the server hides the node, and so the id too.
     pub(crate) token: Option<FencingToken>,
 }
 
 impl View for Leader<'_> {
     fn text(&self) -> Vec<u8> {
         let Self { path, id, token } = self;
-        let token = token.map_or_else(|| UNKNOWN.to_owned(), |token| token.to_string());
+        let Some(token) = token else {
+            return format!("leader {path} id={UNKNOWN} token={UNKNOWN} (NoAuth)\n").into_bytes();
+        };
         format!("leader {path} id={} token={token}\n", escape_line(id)).into_bytes()
     }
 
     fn json(&self) -> Value {
         let token = self.token.map(FencingToken::get);
-        let value = json!({ "event": "leader", "path": self.path, "token": token });
-        with_bytes(value, "id", self.id)
+        let mut value = json!({ "event": "leader", "path": self.path, "token": token });
+        if token.is_some() {
+            return with_bytes(value, "id", self.id);
+        }
+        value["id"] = Value::Null;
+        value
     }
 }
 
