@@ -119,9 +119,10 @@ fn directory_mistake(value: &str) -> Option<&'static str> {
     }
 }
 
-/// Returns whether `text` starts with `$NAME` or `${`. Any other `$`, as in `//host/c$/zk`, is text.
+/// Returns whether `text` starts with `$NAME`, `${` or `$(`. Any other `$`, as in `//host/c$/zk`, is
+/// text.
 fn starts_with_variable(text: &str) -> bool {
-    let starts_name = |next: char| next.is_ascii_alphabetic() || matches!(next, '_' | '{');
+    let starts_name = |next: char| next.is_ascii_alphabetic() || matches!(next, '_' | '{' | '(');
     text.strip_prefix('$')
         .is_some_and(|rest| rest.starts_with(starts_name))
 }

@@ -87,6 +87,7 @@ fn odd_directory_is_refused() {
             ("~/zk", "not expanded"),
             ("${HOME}/zk", "not expanded"),
             ("/no/$USER/zk", "not expanded"),
+            ("/no/$(POD_NAME)", "not expanded"),
             ("/no/data # here", "the comment"),
             ("/no/data\t; here", "the comment"),
             ("/no/däta", "non-ASCII"),
