@@ -15,7 +15,7 @@ const KINDS = {
   "leader latch": ["Elections", contenders],
   semaphore: ["Semaphores", contenders],
   "kazoo semaphore": ["Semaphores", contenders],
-  barrier: ["Barriers", (gate) => note(gate.is_set ? "Set: clients wait." : "Not set.")],
+  barrier: ["Barriers", (gate) => note(gate.is_set ? "Set, so it is closed: clients wait." : "Not set.")],
   "double barrier": ["Barriers", barrier],
   queue: ["Queues", queue],
   "scheduled job": ["Jobs", summary],
@@ -105,7 +105,7 @@ function members(recipe) {
     const { path, place, role, age_ms: age } = member;
     return row(
       path,
-      [place && h("span.place.muted", {}, number(place)), stateBadge(member, recipe)],
+      [place !== undefined && h("span.place.muted", {}, number(place)), stateBadge(member, recipe)],
       [
         h("a.owner", { href: nodeLink(path) }, ownerOf(member)),
         role && h("span.role.muted", {}, role),

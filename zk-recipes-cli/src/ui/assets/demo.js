@@ -18,5 +18,5 @@ export function demoButton(label, action) {
   return button(label, onclick, { ...attributes, "data-item": "" });
 }
 
-export const expireButton = (session) =>
-  demoButton("Expire session", { action: "expire", session });
+export const expireButton = (session, label = "Expire session") =>
+  demoButton(label, { action: "expire", session });

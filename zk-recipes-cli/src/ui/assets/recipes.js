@@ -29,9 +29,10 @@ const UNCERTAIN_CYCLE = [
 
 export async function load() {
   const report = await get("recipes");
-  // A contender keeps its number when the filter hides those before it.
+  // A contender keeps its number when the filter hides those before it. As in `zk explain`, the
+  // first is 0.
   for (const { holders, rows } of report?.recipes ?? []) {
-    if (holders !== undefined) rows.forEach((one, index) => (one.place = index + 1));
+    if (holders !== undefined) rows.forEach((one, index) => (one.place = index));
   }
   return report;
 }
@@ -154,7 +155,7 @@ function cycle({ waits, count: total }, status, [element, title, explanation]) {
     return row(
       keyOf(wait),
       [party(waiter), " waits for ", pathLink(lock), ", held by ", party(holder)],
-      status.demo && expireButton(waiter.session),
+      status.demo && expireButton(waiter.session, "Expire waiter"),
     );
   };
   return h(

@@ -99,7 +99,7 @@ async fn blocked_lock_comes_first_and_filter_finds_its_last_waiter() {
     let owners = "all('.owner').map((e) => e.textContent.replace('worker-', '')).join()";
     browser.wait_for(&format!("{owners} === '0,1,2,69'"));
     let places = "all('.place').map((e) => e.textContent).join()";
-    assert_eq!(browser.eval(places), "1,2,3,70");
+    assert_eq!(browser.eval(places), "0,1,2,69");
     browser.wait_for_text("[data-path='/z']", "Showing 4 of 70.");
 }
 

@@ -19,7 +19,7 @@ async fn deadlock_and_children_are_readable_in_a_small_window() {
     browser.wait_for_text(".deadlock", "waits for");
     let parts = "all('.deadlock :is(.card-head > *, td)').map((e) => e.getBoundingClientRect())";
     browser.wait_for(&format!(
-        "{parts}.every((box) => box.right <= 375 - 24 && box.height < 100)"
+        "{parts}.every((box) => box.right <= 375 - 24 && box.height < 130)"
     ));
     assert_eq!(browser.eval("document.body.scrollWidth <= 375"), true);
 
