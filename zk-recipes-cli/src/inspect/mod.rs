@@ -207,7 +207,7 @@ pub(crate) fn participant_label(participant: &Participant) -> String {
     }
 }
 
-/// Returns whether `participant` wants a read lock, of ours, of Curator or of kazoo.
+/// Returns whether `participant` wants a read lock of `zk-recipes`, Curator or kazoo.
 pub(crate) fn is_reader(participant: &Participant) -> bool {
     let name = participant.path.name().unwrap_or_default();
     name.contains("__READ__") || name.contains("__rlock__")

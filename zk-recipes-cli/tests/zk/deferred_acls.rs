@@ -133,8 +133,8 @@ fn rerun_finishes_the_tree_although_it_may_not_read_what_it_has_written() {
 
         let export = export + &record("/b", "r", None) + &record("/c", "r", None);
         let rerun = import(&fixture, &export, &line);
-        rerun.assert_error(1, "zk: /p/a: node already exists and");
-        rerun.assert_stderr_has("1 node was written");
+        rerun.assert_output(1, "1 created, 2 unchanged\n");
+        rerun.assert_stderr_has("zk: /p/a: node already exists and");
         for path in ["/p", "/p/b", "/p/c"] {
             fixture.assert_prints(&format!("getAcl {path}"), "world:anyone:r\n");
         }

@@ -189,7 +189,7 @@ fn import_fails_if_server_hides_password_hashes_in_existing_acl() {
     assert_eq!(import(&[]).stdout_text(), "1 created\n");
     for extra_args in [&[][..], &["--overwrite"]] {
         let rejected = import(extra_args);
-        let expected = "zk: /a: node already exists and the server masks its ACL, so it cannot be compared; authenticate with --auth as a user who has ADMIN permission on the node; nothing was written\n";
+        let expected = "zk: /a: node already exists and the server masks its ACL, so it cannot be compared; authenticate with --auth as a user who has ADMIN permission on the node; it was left as it is\n";
         rejected.assert_exit(1, expected);
     }
     let as_admin = import(&["--auth", "digest:bob:secret"]);
