@@ -32,6 +32,7 @@ fn secure_options() -> (Options, u16) {
         "serverCnxnFactory=org.apache.zookeeper.server.NettyServerCnxnFactory\n\
          secureClientPortAddress=127.0.0.1\n\
          secureClientPort={port}\n\
+         fips-mode=false\n\
          authProvider.1=org.apache.zookeeper.server.auth.SASLAuthenticationProvider"
     ));
     (options, port)
