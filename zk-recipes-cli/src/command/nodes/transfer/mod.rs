@@ -8,6 +8,7 @@ mod copy;
 mod deferred_acls;
 mod export;
 mod import;
+mod node_writer;
 mod overlap;
 mod record;
 mod sequence;
