@@ -317,6 +317,8 @@ fn script_produces_same_tree_as_zkcli() {
         let fixture = Fixture::start();
         run_script(run(&fixture), script);
         let nodes = fixture.zk_ok(&["--auth", "digest:bob:secret", "export", "/"]);
+        // If `create` has no data, zkCli.sh stores null, and `zk` stores empty data.
+        let nodes = nodes.replace(r#""null_data":true"#, r#""null_data":false"#);
         let quotas = fixture.zk_ok(&["ls", "-R", "/zookeeper/quota"]);
         let limits = quotas.lines().filter(|path| path.contains("zookeeper_"));
         let limits: Vec<_> = limits
