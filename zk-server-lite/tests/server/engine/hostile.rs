@@ -212,7 +212,7 @@ fn fs_m7_multi_that_expands_past_log_entry_limit_is_rejected(mode: Mode) {
 }
 
 fn fs_m7_multi_with_excessive_acl_checks_is_rejected_early(mode: Mode) {
-    let mut harness = Harness::start(mode, config());
+    let mut harness = Harness::start_with(mode, |config| config.multi_read_max_ops = 0);
     let (mut client, mut other) = (harness.connect(), harness.connect());
     let entry = |number: u32| Acl {
         perms: Perms::READ,
