@@ -184,7 +184,7 @@ impl<'a> NodeWriter<'a> {
         Ok((WriteResult::Overwritten, open_acl.is_some()))
     }
 
-    /// Replaces a node's data with that of `record`, and its ACL with `acl`.
+    /// Gives a node the data in `record`, and the ACL `acl`.
     ///
     /// ZooKeeper cannot change both in one transaction, so the node gets an interim ACL while the
     /// data is written. The interim ACL grants READ only to clients that have it in both the old
