@@ -43,6 +43,8 @@ pub(crate) struct View {
     /// administrator must create it.
     pub(crate) chroot_len: usize,
     pub(crate) retries: RetryMode,
+    /// Whether a request that a read-only server refuses waits for a read-write server.
+    pub(crate) waits_out_read_only: bool,
     pub(crate) default_data: Option<Bytes>,
     pub(crate) writes_empty_as_null: bool,
     /// Whether persistent nodes are created in place of container nodes.
@@ -82,8 +84,13 @@ impl View {
         }
     }
 
+    /// Replaces all of the view's retries, including its wait for a read-write server.
     pub(crate) fn with_retries(self, retries: RetryMode) -> Self {
-        Self { retries, ..self }
+        Self {
+            retries,
+            waits_out_read_only: false,
+            ..self
+        }
     }
 
     /// Returns the default ACL for a node created at `path`.

@@ -114,6 +114,17 @@ impl ConnectAttempts {
         )
         .into()
     }
+
+    /// Like [`unreachable_reason`](Self::unreachable_reason), while `host` serves only reads.
+    pub(crate) fn read_only_reason(&self, host: usize, waited_ms: u64) -> Arc<str> {
+        let waited = Duration::from_millis(waited_ms);
+        format!(
+            "found no read-write server within {waited:?}: {} is read-only because it is \
+             partitioned from the quorum",
+            self.host_name(Some(host))
+        )
+        .into()
+    }
 }
 
 #[cfg(test)]

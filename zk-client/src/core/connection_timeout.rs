@@ -65,8 +65,15 @@ impl<S: ReplyTo> SessionCore<S> {
     }
 
     /// Returns the `Unreachable` error message, which lists the result of the last connection
-    /// attempt to each host. `waited_ms` is how long the caller has waited for a connection.
+    /// attempt to each host, or names the read-only server that the client is connected to.
+    /// `waited_ms` is how long the caller has waited for a connection.
     pub(crate) fn unreachable_reason(&self, waited_ms: u64) -> Arc<str> {
-        self.attempts.unreachable_reason(waited_ms)
+        match self.phase {
+            Phase::Connected {
+                host,
+                probing: Some(_),
+            } => self.attempts.read_only_reason(host, waited_ms),
+            _ => self.attempts.unreachable_reason(waited_ms),
+        }
     }
 }

@@ -29,6 +29,7 @@ use crate::driver::request_queue::{PendingReply, Permit, Request};
 use crate::error::{Error, Outcome};
 use crate::metrics::RequestTimer;
 use crate::retry::{RetryBudget, RetryMode, RetryWhen};
+use crate::session::SessionState;
 use crate::view::{SchemaAction, validate_path};
 
 /// A validated path, available in both client and server form.
@@ -333,7 +334,9 @@ impl<'a: 's, 's, R: Encode + Sync> Future for CallFuture<'a, 's, R> {
     }
 }
 
-/// A future that submits a request to the session task once and waits for the reply.
+/// A future that submits a request to the session task and waits for the reply.
+///
+/// It submits the request only once, unless the view waits out a read-only server that refuses it.
 struct Attempt<'a, 's, R> {
     call: Call<'a>,
     request: &'s R,
@@ -348,6 +351,18 @@ enum AttemptState<'a> {
     /// this attempt was first polled.
     AwaitingPermit(BoxFuture<'a, Option<Permit<'a>>>, u64),
     Sent(PendingReply<'a>),
+    /// Refused by a read-only server, and waiting to be sent to another.
+    AwaitingQuorum(BoxFuture<'a, ()>),
+}
+
+/// Waits until the client has connected to a read-write server, or its session has ended.
+async fn wait_out_read_only(client: &Client) {
+    let is_over = |state: &SessionState| match state {
+        SessionState::Connected { read_only, .. } => !read_only,
+        SessionState::Suspended { .. } => false,
+        _ => true,
+    };
+    client.state_changes().wait_for(is_over).await;
 }
 
 impl<'a, 's, R: Encode> Attempt<'a, 's, R> {
@@ -439,10 +454,19 @@ impl<'a, 's, R: Encode> Attempt<'a, 's, R> {
                         // The runtime shut down and dropped the session task.
                         Err(client.closed_error(op, None, Outcome::Unknown))
                     });
-                    return Poll::Ready(match result {
-                        Ok(raw) => Ok(Reply { raw, op, path }),
-                        Err(error) => Err(self.call.describe(error)),
-                    });
+                    let error = match result {
+                        Ok(raw) => return Poll::Ready(Ok(Reply { raw, op, path })),
+                        Err(error) => error,
+                    };
+                    let is_read_only = error.code() == Some(ErrorCode::NOT_READ_ONLY);
+                    if !is_read_only || !client.view().waits_out_read_only {
+                        return Poll::Ready(Err(self.call.describe(error)));
+                    }
+                    AttemptState::AwaitingQuorum(Box::pin(wait_out_read_only(client)))
+                }
+                AttemptState::AwaitingQuorum(waiting) => {
+                    ready!(waiting.as_mut().poll(cx));
+                    AttemptState::New
                 }
             }
         }

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use zk_client::__private::ErrorExt as _;
-use zk_client::{Client, ErrorCode, EventKind, MultiError, ZPath};
+use zk_client::{Client, EventKind, MultiError, ZPath};
 
-use crate::session::{AttemptError, ConnectionMonitor, ConnectionState};
+use crate::session::AttemptError;
 use crate::znode::wait_until::wait_for_event;
 use crate::znode::{ChildMap, is_unreadable, read_named};
 
@@ -75,10 +75,7 @@ async fn wait_deleted(
 ///
 /// Returns `false` if the multi conflicted with a concurrent change or failed with a retryable
 /// error, such as a lost reply. In that case, the caller must read the nodes again.
-async fn check_committed<T>(
-    client: &Client,
-    committed: Result<T, MultiError>,
-) -> Result<bool, AttemptError> {
+fn check_committed<T>(committed: Result<T, MultiError>) -> Result<bool, AttemptError> {
     let Err(error) = committed else {
         return Ok(true);
     };
@@ -90,24 +87,8 @@ async fn check_committed<T>(
     if is_conflict {
         return Ok(false);
     }
-    let attempt_error = AttemptError::from(error);
-    if should_retry(client, &attempt_error).await {
-        return Ok(false);
+    match AttemptError::from(error) {
+        AttemptError::Request(error) if error.is_temporary() => Ok(false),
+        error => Err(error),
     }
-    Err(attempt_error)
-}
-
-/// Returns `true` if the failed attempt should be retried.
-///
-/// `NotReadOnly` is treated like a connection loss, because a read-only server is partitioned from
-/// the quorum. In that case, this function first waits until the client is connected to a writable
-/// server.
-async fn should_retry(client: &Client, attempt_error: &AttemptError) -> bool {
-    let AttemptError::Request(error) = attempt_error else {
-        return false;
-    };
-    if error.code() == Some(ErrorCode::NOT_READ_ONLY) {
-        return ConnectionMonitor::new(client).wait_connected().await != ConnectionState::Closed;
-    }
-    error.is_temporary()
 }

@@ -285,11 +285,8 @@ pub(crate) async fn downgrade(
     };
     let client = queue.client.with_session(held.watcher().session);
     let connection = ConnectionMonitor::new(&client);
-    let create = || {
-        let mode = CreateMode::Ephemeral;
-        OwnedNode::create(&client, queue.path(), &name, mode, queue.data())
-    };
-    let node = match connection.retry_on_read_only(create).await {
+    let mode = CreateMode::Ephemeral;
+    let node = match OwnedNode::create(&client, queue.path(), &name, mode, queue.data()).await {
         // The parent is gone, and so is the original node.
         Err(error) if error.is_no_node() => return Err(AttemptError::NodeGone),
         node => node?,
@@ -389,7 +386,7 @@ impl Contender {
         let marker = queue.rules.marker();
         let list = || queue.listing();
         let (node, prefetched) =
-            OwnedNode::create_and_list(&connection, queue.path(), marker, &data, list).await?;
+            OwnedNode::create_and_list(client, queue.path(), marker, &data, list).await?;
         let mut czxids = Czxids::default();
         czxids.insert(node.name(), node.stat().czxid);
         Ok(Self {

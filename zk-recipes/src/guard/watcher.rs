@@ -11,6 +11,7 @@ use super::hold_set::HoldSet;
 use super::hold_watcher::HoldWatcher;
 use super::state::{LockState, StopReason, StopWhen};
 use crate::error::{Error, ErrorKind};
+use crate::session::unlimited_retry;
 use crate::stream::Changes;
 
 /// A handle that observes a [`Guard`](crate::Guard) without keeping the lock held.
@@ -58,7 +59,9 @@ impl GuardWatcher {
     /// `checks` lists the nodes and versions that [`fenced_multi`](Self::fenced_multi) verifies.
     pub(crate) fn new(path: &str, holds: Vec<HoldWatcher>, checks: Vec<(ZPathBuf, i32)>) -> Self {
         let last = holds.last().expect("a guard holds at least one node");
-        let client = last.client.with_session(last.session);
+        // No time limit covers a fenced multi, so it must not wait out a read-only server.
+        let client = last.client.with_retry(unlimited_retry());
+        let client = client.with_session(last.session);
         Self {
             path: path.into(),
             fence: Arc::new(Fence { client, checks }),

@@ -193,65 +193,6 @@ impl ConnectionMonitor {
         }
     }
 
-    /// Runs `write`. If it fails with `NotReadOnly`, waits for a connection to a read-write server
-    /// and retries.
-    ///
-    /// In effect, a connection to a read-only server is treated as a connection loss.
-    ///
-    /// # Cancellation
-    ///
-    /// Cancel safe if `write` is cancel safe.
-    pub(crate) async fn retry_on_read_only<T, F>(
-        &self,
-        write: impl Fn() -> F,
-    ) -> Result<T, zk_client::Error>
-    where
-        F: Future<Output = Result<T, zk_client::Error>>,
-    {
-        loop {
-            match write().await {
-                Err(error) if error.code() == Some(ErrorCode::NOT_READ_ONLY) => {
-                    if self.clone().wait_connected().await == ConnectionState::Closed {
-                        return Err(error);
-                    }
-                }
-                result => return result,
-            }
-        }
-    }
-
-    /// Syncs with the leader. On Apache ZooKeeper, later reads can still be stale, so use
-    /// [`commit_noop`](Self::commit_noop) before drawing a conclusion from one.
-    ///
-    /// `client` must be the monitored client or a view of it. A read-only server rejects the sync,
-    /// in which case this waits for a read-write server.
-    ///
-    /// # Cancellation
-    ///
-    /// Cancel safe.
-    pub(crate) async fn sync(
-        &self,
-        client: &Client,
-        path: ZPath<'_>,
-    ) -> Result<(), zk_client::Error> {
-        self.retry_on_read_only(|| client.sync(path)).await
-    }
-
-    /// Commits a transaction that changes nothing, so that later reads reflect all earlier writes.
-    ///
-    /// Like [`sync`](Self::sync), this waits for a read-write server.
-    ///
-    /// # Cancellation
-    ///
-    /// Cancel safe.
-    pub(crate) async fn commit_noop(
-        &self,
-        client: &Client,
-        path: ZPath<'_>,
-    ) -> Result<(), zk_client::Error> {
-        self.retry_on_read_only(|| client.commit_noop(path)).await
-    }
-
     /// Marks all state changes so far as seen.
     pub(crate) fn mark_seen(&mut self) {
         while self.changes.try_next().is_some() {}
@@ -542,11 +483,12 @@ impl WaitTimeout {
         work: impl Future<Output = Result<Option<T>, Error>>,
     ) -> Result<T, Error> {
         let tracker = RetryTracker::new(client);
+        let is_writable = || matches!(client.state().into(), ConnectionState::Connected(_));
         let kind = match self.run(ConnectionMonitor::new(client), work).await {
             Some(Ok(Some(output))) => return Ok(output),
             Some(Err(error)) => return Err(error),
-            // While disconnected, the client cannot tell whether it is still blocked.
-            Some(Ok(None)) if client.state().is_connected() => {
+            // Without a read-write server, the client cannot tell whether it is still blocked.
+            Some(Ok(None)) if is_writable() => {
                 ErrorKind::TimedOut(self.duration.unwrap_or(Duration::MAX))
             }
             Some(Ok(None)) | None => ErrorKind::Request(tracker.into_error().await),
@@ -616,9 +558,40 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// bounds the caller's wait instead; see [`Operation`](crate::operation::Operation). The view
 /// inherits the client's namespace, ACL and default data.
 ///
-/// Only idempotent requests are retried. A request that the server rejects is never retried.
+/// Only idempotent requests are retried. A request that the server rejects is not retried, unless
+/// that server is read-only: a write or a sync then waits for a read-write server.
 pub(crate) fn with_unlimited_retry(client: &Client) -> Client {
-    client.with_retry(Retry::new(RetryForever::new(RETRY_DELAY)))
+    client.with_retry(unlimited_retry()).with_read_only_wait()
+}
+
+/// Returns the policy of [`with_unlimited_retry`].
+pub(crate) fn unlimited_retry() -> Retry {
+    Retry::new(RetryForever::new(RETRY_DELAY))
+}
+
+/// Runs `read` behind a sync of `path`, in one round trip. On Apache ZooKeeper, the result can
+/// still be stale.
+///
+/// # Cancellation
+///
+/// Cancel safe if `read` is cancel safe.
+pub(crate) async fn read_after_sync<T, F>(
+    client: &Client,
+    path: ZPath<'_>,
+    read: impl Fn() -> F,
+) -> Result<T, zk_client::Error>
+where
+    F: Future<Output = Result<T, zk_client::Error>>,
+{
+    let connection = ConnectionMonitor::new(client);
+    let session = client.session_id();
+    let (synced, result) = tokio::join!(biased; client.sync(path), read());
+    synced?;
+    if connection.has_stayed_connected(session) {
+        return result;
+    }
+    // A read-only server may have served the read, while the sync waited for another server.
+    read().await
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use super::record::{MAX_REASON_BYTES, Record};
 use super::rules::{Event, Transition};
 use crate::error::{Error, ErrorKind, TransactionError};
 use crate::session::backoff::ConflictBackoff;
-use crate::session::{ConnectionMonitor, with_unlimited_retry};
+use crate::session::with_unlimited_retry;
 use crate::znode::batch::read_all;
 use crate::znode::{MAX_DATA_BYTES, check_limit, child_path, create_if_absent, validate_path};
 
@@ -35,7 +35,6 @@ pub(super) struct TransactionStore {
     pub(super) client: Client,
     /// The user's client, whose retry policy bounds one-shot operations.
     pub(super) user_client: Client,
-    connection: ConnectionMonitor,
     path: ZPathBuf,
 }
 
@@ -78,7 +77,6 @@ impl TransactionStore {
         Ok(Self {
             client: with_unlimited_retry(client),
             user_client: client.clone(),
-            connection: ConnectionMonitor::new(client),
             path: validate_path(path)?,
         })
     }
@@ -147,14 +145,12 @@ impl TransactionStore {
     pub(super) async fn start_term(&self) -> Result<i32, Error> {
         let path = self.records_path();
         loop {
-            let set = || self.client.set_data(&path, "").idempotent().send();
-            match self.connection.retry_on_read_only(set).await {
+            match self.client.set_data(&path, "").idempotent().send().await {
                 Ok(stat) => return Ok(stat.version),
                 Err(error) if error.is_no_node() => {}
                 Err(error) => return Err(Error::from_client(&path, error)),
             }
-            let create = || create_if_absent(self.client.create(&path, ""));
-            let created = self.connection.retry_on_read_only(create).await;
+            let created = create_if_absent(self.client.create(&path, "")).await;
             created.map_err(|error| Error::from_client(&path, error))?;
         }
     }
@@ -197,15 +193,12 @@ impl TransactionStore {
         check_limit(&record_path, nodes.iter().map(size).sum(), MAX_DATA_BYTES)?;
         let mut empty_inboxes = Vec::new();
         for attempt in 1.. {
-            let begin = || async {
-                let mut multi = self.client.multi();
-                let _ = multi.check(self.records_path()).version(term);
-                for (path, data) in &nodes {
-                    multi.create(path, data.clone());
-                }
-                multi.commit().await.map_err(ClientError::from)
-            };
-            let Err(error) = self.connection.retry_on_read_only(begin).await else {
+            let mut multi = self.client.multi();
+            let _ = multi.check(self.records_path()).version(term);
+            for (path, data) in &nodes {
+                multi.create(path, data.clone());
+            }
+            let Err(error) = multi.commit().await.map_err(ClientError::from) else {
                 break;
             };
             lost.record(&error);
@@ -252,11 +245,8 @@ impl TransactionStore {
         for inbox in inboxes {
             let path = validate_path(&inbox)?;
             guards.push(self.client.container_guard(path.as_path()));
-            let create = || {
-                let create = self.client.create(&inbox, self.client.default_data());
-                create_if_absent(create.mode(CreateMode::Container))
-            };
-            let created = self.connection.retry_on_read_only(create).await;
+            let create = self.client.create(&inbox, self.client.default_data());
+            let created = create_if_absent(create.mode(CreateMode::Container)).await;
             created.map_err(|error| Error::from_client(&inbox, error))?;
         }
         Ok(())
@@ -264,7 +254,7 @@ impl TransactionStore {
 
     /// Lets the connected server catch up. On Apache ZooKeeper, later reads can still be stale.
     pub(super) async fn sync(&self) -> Result<(), Error> {
-        let synced = self.connection.sync(&self.client, self.path()).await;
+        let synced = self.client.sync(self.path()).await;
         synced.map_err(|error| Error::from_client(self.path(), error))
     }
 
@@ -274,7 +264,7 @@ impl TransactionStore {
         if let Some((record, _)) = self.read(id).await? {
             return Ok(Some(record));
         }
-        let committed = self.connection.commit_noop(&self.client, self.path()).await;
+        let committed = self.client.commit_noop(self.path()).await;
         committed.map_err(|error| Error::from_client(self.path(), error))?;
         Ok(self.read(id).await?.map(|(record, _)| record))
     }
@@ -375,17 +365,14 @@ impl TransactionStore {
                 Err(error) => return Err(error),
             }
         }
-        let write = || async {
-            let mut multi = self.client.multi();
-            multi.check(self.fence_path(key));
-            let record = multi.set_data(self.record_path(&key.id), encode(b""));
-            let _ = record.version(version);
-            for (copy, data) in &nodes {
-                multi.set_data(*copy, data.clone());
-            }
-            multi.commit().await.map_err(ClientError::from)
-        };
-        self.connection.retry_on_read_only(write).await.map(drop)
+        let mut multi = self.client.multi();
+        multi.check(self.fence_path(key));
+        let record = multi.set_data(self.record_path(&key.id), encode(b""));
+        let _ = record.version(version);
+        for (copy, data) in &nodes {
+            multi.set_data(*copy, data.clone());
+        }
+        multi.commit().await.map(drop).map_err(ClientError::from)
     }
 
     /// Deletes the record of a decided transaction.
@@ -399,13 +386,10 @@ impl TransactionStore {
         let path = self.record_path(&key.id);
         let mut lost = LostReplies::default();
         loop {
-            let delete = || async {
-                let mut multi = self.client.multi();
-                multi.delete(self.fence_path(key));
-                multi.delete(&path);
-                multi.commit().await.map_err(ClientError::from)
-            };
-            let deleted = self.connection.retry_on_read_only(delete).await;
+            let mut multi = self.client.multi();
+            multi.delete(self.fence_path(key));
+            multi.delete(&path);
+            let deleted = multi.commit().await.map_err(ClientError::from);
             match deleted.inspect_err(|error| lost.record(error)) {
                 Ok(_) => return Ok(()),
                 Err(error) if error.is_no_node() => return Ok(()),
@@ -423,8 +407,8 @@ impl TransactionStore {
     ///
     /// If the future is dropped, the node may or may not have been deleted.
     pub(super) async fn delete(&self, path: &str) -> Result<(), Error> {
-        let delete = || self.client.delete(path).unique_name().idempotent().send();
-        match self.connection.retry_on_read_only(delete).await {
+        let delete = self.client.delete(path).unique_name().idempotent();
+        match delete.send().await {
             Err(error) if !error.is_no_node() => Err(Error::from_write(path, error)),
             _ => Ok(()),
         }

@@ -3,8 +3,8 @@
 //! Some transactions write or delete a node that no other client modifies. After a lost reply,
 //! [`commit`] reads that node to find out whether the transaction committed.
 
-use zk_client::__private::ErrorExt as _;
-use zk_client::{Client, Error, ErrorCode, Multi, MultiError, Outcome};
+use zk_client::__private::{ClientExt as _, ErrorExt as _};
+use zk_client::{Client, Error, Multi, MultiError, Outcome};
 use zk_proto::{ZPathBuf, Zxid};
 
 use crate::session::{ConnectionMonitor, ConnectionState};
@@ -30,8 +30,7 @@ impl CommitProof<'_> {
     async fn outcome(self, client: &Client) -> Result<Outcome, Error> {
         let (Self::Deletes(path, _) | Self::Version { path, .. }) = self;
         // The lost request may have gone through another server, so this one may not have it.
-        let connection = ConnectionMonitor::new(client);
-        connection.commit_noop(client, path.as_path()).await?;
+        client.commit_noop(path.as_path()).await?;
         let done_if = |is_done| {
             if is_done {
                 Outcome::Done
@@ -104,26 +103,19 @@ pub(crate) async fn commit_once(
     build: impl Fn(&mut Multi<'_>),
     proof: CommitProof<'_>,
 ) -> Result<Sent, MultiError> {
-    loop {
-        let mut multi = client.multi();
-        build(&mut multi);
-        let failed = match multi.commit().await {
-            Ok(results) => return Ok(Sent::Committed(Some(results.zxid()))),
-            Err(failed) => failed,
-        };
-        let error = failed.error();
-        if error.outcome() == Outcome::Unknown {
-            return match proof.outcome(client).await {
-                Ok(Outcome::Done) => Ok(Sent::Committed(None)),
-                Ok(Outcome::NotDone) => Ok(Sent::Lost(failed)),
-                Ok(Outcome::Unknown) | Err(_) => Err(failed),
-            };
-        }
-        if error.code() != Some(ErrorCode::NOT_READ_ONLY)
-            || ConnectionMonitor::new(client).wait_connected().await == ConnectionState::Closed
-        {
-            return Err(failed);
-        }
+    let mut multi = client.multi();
+    build(&mut multi);
+    let failed = match multi.commit().await {
+        Ok(results) => return Ok(Sent::Committed(Some(results.zxid()))),
+        Err(failed) => failed,
+    };
+    if failed.error().outcome() != Outcome::Unknown {
+        return Err(failed);
+    }
+    match proof.outcome(client).await {
+        Ok(Outcome::Done) => Ok(Sent::Committed(None)),
+        Ok(Outcome::NotDone) => Ok(Sent::Lost(failed)),
+        Ok(Outcome::Unknown) | Err(_) => Err(failed),
     }
 }
 
@@ -144,8 +136,7 @@ pub(crate) async fn commit_unmarked(
         let Err(error) = multi.commit().await.map_err(Error::from) else {
             return Ok(());
         };
-        let is_transient = error.is_temporary() || error.code() == Some(ErrorCode::NOT_READ_ONLY);
-        if is_closed || !is_transient || error.outcome() != Outcome::NotDone {
+        if is_closed || !error.is_temporary() || error.outcome() != Outcome::NotDone {
             return Err(error);
         }
     }

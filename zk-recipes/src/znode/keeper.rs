@@ -11,7 +11,6 @@ use zk_proto::ZPath;
 
 use super::{child_path, is_unreadable};
 use crate::error::Error;
-use crate::session::ConnectionMonitor;
 
 /// The keeper is named like a commit marker, so whatever skips or deletes those covers it too. The
 /// name does not end in digits, which would look like a sequence number.
@@ -78,9 +77,7 @@ pub(crate) async fn keep(
         return Ok(true);
     }
     let keeper = child_path(path, KEEPER_NAME);
-    let create = || client.create(keeper.as_str(), "").idempotent().send();
-    let connection = ConnectionMonitor::new(client);
-    match connection.retry_on_read_only(create).await {
+    match client.create(keeper.as_str(), "").idempotent().send().await {
         Ok(_) => Ok(true),
         Err(error) if error.is_node_exists() => Ok(true),
         Err(error) if error.is_no_node() => Ok(false),

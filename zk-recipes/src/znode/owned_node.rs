@@ -70,7 +70,7 @@ impl OwnedNode {
     ///
     /// Same as [`create`](Self::create).
     pub(crate) async fn create_and_list<F>(
-        connection: &ConnectionMonitor,
+        client: &Client,
         parent: ZPath<'_>,
         name: &str,
         data: &Bytes,
@@ -79,7 +79,6 @@ impl OwnedNode {
     where
         F: Future<Output: Send> + Send,
     {
-        let client = connection.client();
         let create = || async {
             let mode = CreateMode::EphemeralSequential;
             let create = Self::create(client, parent, name, mode, data.clone());
@@ -87,8 +86,7 @@ impl OwnedNode {
             let (node, listing) = tokio::join!(biased; create, list());
             Ok((node?, listing))
         };
-        let create = || client.write_in_container(parent, create);
-        connection.retry_on_read_only(create).await
+        client.write_in_container(parent, create).await
     }
 
     /// Creates the ephemeral node `<parent>/<uuid>`, for recipes whose node names are a plain UUID.
@@ -105,16 +103,11 @@ impl OwnedNode {
             gone: AtomicBool::new(false),
             unanswered_create: Some(client.loss_count()),
         };
-        let create = || {
-            let create = client.create(node.path(), client.default_data());
-            let create = create.mode(CreateMode::Ephemeral).with_container_parents();
-            create.idempotent().send()
-        };
+        let create = client.create(node.path(), client.default_data());
+        let create = create.mode(CreateMode::Ephemeral).with_container_parents();
         // If this future is canceled after this point, dropping `node` deletes the path. That is
         // safe because the name is unique.
-        let created = ConnectionMonitor::new(client)
-            .retry_on_read_only(create)
-            .await;
+        let created = create.idempotent().send().await;
         node.unanswered_create
             .take_if(|loss_count| *loss_count == client.loss_count());
         node.stat = match created {
@@ -227,11 +220,8 @@ impl OwnedNode {
         connection: &ConnectionMonitor,
         version: i32,
     ) -> Result<(), AttemptError> {
-        let delete = || {
-            let delete = self.client.delete(self.path()).version(version);
-            delete.unique_name().idempotent().send()
-        };
-        let mut delete = pin!(connection.retry_on_read_only(delete));
+        let delete = self.client.delete(self.path()).version(version);
+        let mut delete = pin!(delete.unique_name().idempotent().send());
         let deleted = match connection
             .run_in_session(self.session(), delete.as_mut())
             .await

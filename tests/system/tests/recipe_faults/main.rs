@@ -32,6 +32,7 @@ mod simulated_late_writes;
 mod simulated_outage;
 mod simulated_parents;
 mod simulated_polling;
+mod simulated_read_only;
 mod simulated_refusals;
 mod simulated_request_counts;
 mod simulated_stale_sync;

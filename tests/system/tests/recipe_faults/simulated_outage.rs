@@ -1,8 +1,8 @@
 //! Calls every public async method during a total outage, in simulated time.
 //!
 //! Each row of the table runs with cold and warm local state, and with servers that refuse
-//! connections or that have gone silent. The same table checks that recipes refuse
-//! ClickHouse Keeper.
+//! connections or that have gone silent. The same table checks that recipes wait out a read-only
+//! server, and refuse ClickHouse Keeper.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
@@ -14,6 +14,7 @@ use futures_util::future::LocalBoxFuture;
 use futures_util::{Stream, StreamExt as _};
 use testkit::proxy::Proxy;
 use tests::recipe_fixture::wait_state;
+use tests::recipe_support::locks::is_read_only;
 use tests::recipe_support::queues::queue_at;
 use tests::recipe_support::{assert_unreachable, start_outage};
 use tests::server::{Connect as _, TestServer};
@@ -84,6 +85,8 @@ enum Mode {
     Refused,
     /// The recipe has been used, and the client has not noticed yet that the servers are silent.
     Silent,
+    /// The recipe has been used, and the client has since connected to a read-only server.
+    ReadOnly,
     /// There is no outage, but the client is about to find that the server is ClickHouse Keeper.
     Keeper,
 }
@@ -108,7 +111,11 @@ impl Scenario {
         let server = TestServer::simulated(SECOND);
         let proxy = server.proxy();
         proxy.refuse(mode == Mode::Cold);
-        let client = proxy.builder(SESSION_TIMEOUT).start().unwrap();
+        let mut builder = proxy.builder(SESSION_TIMEOUT);
+        if mode == Mode::ReadOnly {
+            builder = builder.allow_read_only();
+        }
+        let client = builder.start().unwrap();
         if mode == Mode::Keeper {
             proxy.emulate_keeper();
         } else if mode != Mode::Cold {
@@ -123,10 +130,15 @@ impl Scenario {
     }
 
     async fn start_outage(&self) {
-        if self.mode == Mode::Silent {
-            self.proxy.blackhole(true);
-        } else if self.mode != Mode::Keeper {
-            start_outage(&self.client, &self.proxy).await;
+        match self.mode {
+            Mode::Cold | Mode::Refused => start_outage(&self.client, &self.proxy).await,
+            Mode::Silent => self.proxy.blackhole(true),
+            Mode::ReadOnly => {
+                self.proxy.emulate_read_only(true);
+                self.proxy.disconnect_all();
+                wait_state(&self.client, is_read_only).await;
+            }
+            Mode::Keeper => {}
         }
     }
 
@@ -142,6 +154,9 @@ impl Scenario {
         let elapsed = started.elapsed();
         if self.mode != Mode::Keeper {
             self.proxy.heal();
+        }
+        if self.mode == Mode::ReadOnly {
+            self.proxy.disconnect_all();
         }
         sleep(SESSION_TIMEOUT).await;
         let after = stored_data(&observer).await;
@@ -348,7 +363,7 @@ macro_rules! cases {
     (@modes held) => { &[Mode::Refused, Mode::Silent] };
     (@modes cold) => { &[Mode::Cold] };
     (@warm handle, $scenario:ident, $call:expr) => {
-        if matches!($scenario.mode, Mode::Refused | Mode::Silent) {
+        if matches!($scenario.mode, Mode::Refused | Mode::Silent | Mode::ReadOnly) {
             drop(timeout(SECOND, $call).await.map(Report::report));
         }
     };
@@ -652,6 +667,39 @@ fn every_async_method_behaves_as_documented_in_an_outage() {
                 Ok(seen) => failures.push(format!("{name}: {seen:?} is not {:?}", case.expect)),
                 Err(error) => failures.push(format!("{name}: setup failed: {error}")),
             }
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
+fn every_recipe_method_waits_out_a_read_only_server() {
+    let mut failures = Vec::new();
+    let is_warm_recipe = |case: &&Case| !case.source.is_empty() && case.modes != [Mode::Cold];
+    for case in table().iter().filter(is_warm_recipe) {
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        let runtime = runtime.enable_time().start_paused(true).build().unwrap();
+        let seen = runtime.block_on(async {
+            let scenario = Scenario::new(Mode::ReadOnly).await;
+            (case.run)(&scenario).await.unwrap()
+        });
+        let is_expected = match &seen.result {
+            // The server still serves reads.
+            Some(Ok(())) if case.expect == Expect::Read => !seen.changed_data,
+            // A simple queue's `poll` needs no write to find it empty.
+            Some(Ok(())) if case.method == "poll" => true,
+            // Only a read-write server can end the session, so a guard stays suspended.
+            None if case.source.starts_with("guard/") || case.method == "wait_for" => {
+                case.expect == Expect::Returns
+            }
+            Some(Err(error)) if error.is_unreachable() => {
+                seen.satisfies(case.expect, Mode::ReadOnly)
+                    && error.to_string().contains("is read-only")
+            }
+            _ => seen.satisfies(case.expect, Mode::ReadOnly),
+        };
+        if !is_expected {
+            failures.push(format!("{} {}: {seen:?}", case.source, case.method));
         }
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));

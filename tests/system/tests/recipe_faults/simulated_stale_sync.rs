@@ -180,8 +180,11 @@ async fn refused_commit_gives_no_negative_result() {
     let error = fails(client.delete(PATH).idempotent()).await;
     assert_eq!(error.code(), Some(ErrorCode::NOT_READ_ONLY));
     assert_eq!((error.op(), error.path()), (OpCode::DELETE, Some(PATH)));
+    // A recipe would wait for another server after `NotReadOnly`.
+    proxy.heal();
+    proxy.reject(HEARTBEAT, ErrorCode::SYSTEM_ERROR);
     let error = fails(value.try_set(&previous, "new")).await;
-    assert!(error.to_string().contains("NotReadOnly"), "{error}");
+    assert_eq!(error.code(), Some(ErrorCode::SYSTEM_ERROR), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -339,7 +339,7 @@ impl DistributedDoubleBarrier {
         let _ = multi
             .delete(self.child_path(READY_NODE))
             .version(stale.version);
-        check_committed(&self.client, multi.commit().await).await?;
+        check_committed(multi.commit().await)?;
         Ok(())
     }
 
@@ -356,7 +356,7 @@ impl DistributedDoubleBarrier {
             multi.check(self.child_path(entered_member));
         }
         multi.set_data(self.child_path(READY_NODE), ready.data);
-        let committed = check_committed(&self.client, multi.commit().await).await?;
+        let committed = check_committed(multi.commit().await)?;
         Ok(Attempt::entered_if(committed))
     }
 
@@ -431,10 +431,7 @@ impl DistributedDoubleBarrier {
             return Ok(());
         }
         let ready = self.child_path(READY_NODE);
-        let delete = || self.client.delete(&ready).idempotent().send();
-        ConnectionMonitor::new(&self.client)
-            .retry_on_read_only(delete)
-            .await?;
+        self.client.delete(&ready).idempotent().send().await?;
         Ok(())
     }
 
@@ -461,7 +458,7 @@ impl DistributedDoubleBarrier {
             let committed = multi.commit().await;
             let denied = committed.as_ref().err().and_then(denied_fence);
             let Some(denied) = denied else {
-                let committed = check_committed(&self.client, committed).await?;
+                let committed = check_committed(committed)?;
                 return Ok(Attempt::entered_if(committed));
             };
             allowed.remove(denied);

@@ -21,6 +21,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot, watch};
+use zk_client::__private::ClientExt as _;
 use zk_client::{Client, ZPathBuf};
 
 use self::task::CacheTask;
@@ -211,7 +212,7 @@ impl TreeCache {
         let committed = tokio::select! {
             biased;
             failure = self.watcher.wait_error() => return Err(failure),
-            committed = self.watcher.connection.commit_noop(&client, path) => committed,
+            committed = client.commit_noop(path) => committed,
         };
         committed.map_err(|error| Error::from_client(path, error))
     }

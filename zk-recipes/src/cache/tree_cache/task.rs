@@ -276,7 +276,7 @@ impl CacheTask {
             let scope = self.scope.clone();
             let mut read = maybe_done(match request {
                 ReadRequest::Reads(reads) => read_all(client, scope, reads).boxed(),
-                ReadRequest::Sync => sync(client, self.connection.clone(), scope).boxed(),
+                ReadRequest::Sync => sync(client, scope).boxed(),
             });
             // The first poll sends the request, so poll now to preserve the order.
             let _ = read.poll_unpin(cx);
@@ -468,7 +468,7 @@ async fn list_children(client: &Client, path: &str) -> Result<Found, zk_client::
     Ok(Found::Children(names))
 }
 
-async fn sync(client: Client, connection: ConnectionMonitor, scope: CacheScope) -> ReadResult {
-    connection.sync(&client, scope.path.as_path()).await?;
+async fn sync(client: Client, scope: CacheScope) -> ReadResult {
+    client.sync(scope.path.as_path()).await?;
     Ok(Vec::new())
 }

@@ -559,7 +559,7 @@ impl NodeTask {
                 let client = if is_closed {
                     self.client.clone()
                 } else {
-                    self.user_client.clone()
+                    self.user_client.with_read_only_wait()
                 };
                 self.delete_if_last_writer(&client).await
             }
@@ -593,9 +593,7 @@ impl NodeTask {
     /// Deletes a persistent node, unless another client has written it and may now depend on it.
     async fn delete_if_last_writer(&mut self, client: &Client) -> Result<(), zk_client::Error> {
         // A canceled write may have gone through another server, so this one may not have it.
-        self.connection
-            .commit_noop(client, self.path.as_path())
-            .await?;
+        client.commit_noop(self.path.as_path()).await?;
         let node = match client.get_data(&self.path).send().await {
             Err(error) if error.is_no_node() => return Ok(()),
             node => node?,
@@ -642,13 +640,7 @@ fn has_known_outcome<T>(result: &Result<T, zk_client::Error>) -> bool {
 /// Returns whether a retry may succeed, for example after connection loss or after losing a race
 /// with another client.
 fn is_retryable(error: &zk_client::Error) -> bool {
-    let code = error.code();
-    let race_codes = [
-        ErrorCode::NODE_EXISTS,
-        ErrorCode::BAD_VERSION,
-        ErrorCode::NOT_READ_ONLY,
-    ];
-    error.is_temporary() || code.is_some_and(|code| race_codes.contains(&code))
+    error.is_temporary() || error.is_node_exists() || error.is_bad_version()
 }
 
 /// Removes the calls that timed out or were dropped, except for the oldest one.

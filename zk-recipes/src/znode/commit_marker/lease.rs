@@ -1,14 +1,13 @@
 //! The requests of a call that has a marker to itself.
 
 use bytes::Bytes;
-use zk_client::__private::ErrorExt as _;
-use zk_client::{Client, CreateMode, Error, ErrorCode, ErrorKind, Multi, Outcome};
+use zk_client::__private::{ClientExt as _, ErrorExt as _};
+use zk_client::{Client, CreateMode, Error, ErrorKind, Multi, Outcome};
 use zk_proto::{ZPathBuf, Zxid};
 
 use super::marker::Marker;
 use super::rules::{Event, Step};
 use super::{CommitMarkers, Parent};
-use crate::session::ConnectionMonitor;
 use crate::znode::with_parents;
 
 /// Adds a caller's operations to a transaction.
@@ -26,8 +25,8 @@ pub(super) enum Failure {
 /// The exclusive use of a marker. Unless it is [released](Self::release), the marker is deleted.
 pub(super) struct Lease<'m> {
     markers: &'m CommitMarkers,
-    /// Monitors a view that is pinned to the marker's session.
-    connection: ConnectionMonitor,
+    /// A view that is pinned to the marker's session.
+    client: Client,
     /// The marker's path in that view.
     path: ZPathBuf,
     marker: Marker,
@@ -44,7 +43,7 @@ impl<'m> Lease<'m> {
         let path = markers.parent.join(marker.name());
         Self {
             markers,
-            connection: ConnectionMonitor::new(&markers.client.with_session(marker.session)),
+            client: markers.client.with_session(marker.session),
             path: path.expect("the name comes from a valid path"),
             is_new: marker.state.version().is_none(),
             deletes_container: false,
@@ -59,10 +58,6 @@ impl<'m> Lease<'m> {
 
     pub(super) fn has_committed(&self) -> bool {
         self.marker.has_committed
-    }
-
-    fn client(&self) -> &Client {
-        self.connection.client()
     }
 
     /// Commits the transaction at most once, by the [rules](super::rules).
@@ -109,34 +104,29 @@ impl<'m> Lease<'m> {
 
     /// Sends the operations from `build`, and a write of `data` to the marker.
     async fn write(&self, build: Build<'_>, data: &Bytes) -> Result<(), Error> {
-        let write = || async {
-            let mut multi = self.client().multi();
-            // The caller's operations go first, because they may create the marker's parent.
-            build(&mut multi);
-            match self.marker.state.version() {
-                Some(version) => {
-                    multi.set_data(&self.path, data).version(version);
-                }
-                None => {
-                    multi.create(&self.path, data).mode(CreateMode::Ephemeral);
-                }
+        let mut multi = self.client.multi();
+        // The caller's operations go first, because they may create the marker's parent.
+        build(&mut multi);
+        match self.marker.state.version() {
+            Some(version) => {
+                multi.set_data(&self.path, data).version(version);
             }
-            // An abort has no token, and keeps the marker.
-            if self.deletes_container && !data.is_empty() {
-                multi.delete(&self.path);
-                multi.delete(&self.markers.parent);
+            None => {
+                multi.create(&self.path, data).mode(CreateMode::Ephemeral);
             }
-            multi.commit().await.map(drop).map_err(Error::from)
-        };
-        self.connection.retry_on_read_only(write).await
+        }
+        // An abort has no token, and keeps the marker.
+        if self.deletes_container && !data.is_empty() {
+            multi.delete(&self.path);
+            multi.delete(&self.markers.parent);
+        }
+        multi.commit().await.map(drop).map_err(Error::from)
     }
 
     async fn check(&self, token: &Bytes) -> Result<Event, Error> {
-        let client = self.client();
+        let client = &self.client;
         // The lost request may have gone through another server, so this one may not have it.
-        self.connection
-            .commit_noop(client, self.path.as_path())
-            .await?;
+        client.commit_noop(self.path.as_path()).await?;
         let node = match client.get_data(&self.path).send().await {
             Ok(node) => Some(node),
             Err(error) if error.is_no_node() => None,
@@ -183,7 +173,7 @@ impl<'m> Lease<'m> {
     pub(super) async fn fence(&mut self, expected: Option<Zxid>) -> Result<Option<Zxid>, Failure> {
         if self.marker.state.version().is_none() {
             self.marker.state.begin();
-            let read_parent = self.client().exists(&self.markers.parent).send();
+            let read_parent = self.client.exists(&self.markers.parent).send();
             let (created, parent) = tokio::join!(biased; self.create(), read_parent);
             let czxid = self.on_created(created)?;
             // Either request may have been retried, so check that the read came second.
@@ -192,7 +182,7 @@ impl<'m> Lease<'m> {
         }
         let known = self.marker.parent_czxid;
         if known.is_none() || expected.is_some_and(|expected| known != Some(expected)) {
-            let parent = self.client().exists(&self.markers.parent).send().await?;
+            let parent = self.client.exists(&self.markers.parent).send().await?;
             self.marker.parent_czxid = parent.map(|parent| parent.czxid);
         }
         Ok(self.marker.parent_czxid)
@@ -200,13 +190,13 @@ impl<'m> Lease<'m> {
 
     /// Returns the new marker's czxid.
     async fn create(&self) -> Result<Zxid, Error> {
-        let create = self.client().create(&self.path, "");
+        let create = self.client.create(&self.path, "");
         Ok(create.mode(CreateMode::Ephemeral).send().await?.stat.czxid)
     }
 
     /// Like [`create`](Self::create), but also creates a container that is missing.
     async fn create_with_container(&mut self) -> Result<Zxid, Error> {
-        let client = &self.client().clone();
+        let client = &self.client.clone();
         let container = self.markers.parent.as_path();
         let parent_kind = self.markers.parent_kind;
         let marker = &self.path.clone();
@@ -264,8 +254,7 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         // An expiry is permanent for the pinned request, but the next session has new markers.
         let is_expired = matches!(error.kind(), ErrorKind::SessionExpired);
-        let is_read_only = error.code() == Some(ErrorCode::NOT_READ_ONLY);
-        if error.is_temporary() || is_expired || is_read_only {
+        if error.is_temporary() || is_expired {
             Self::Retry
         } else {
             Self::Other(error)
