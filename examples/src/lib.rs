@@ -56,6 +56,8 @@ mod guide {
     mod partitions {}
     #[doc = include_str!("../../docs/recipes/queues.md")]
     mod queues {}
+    #[doc = include_str!("../../docs/recipes/reentrancy.md")]
+    mod reentrancy {}
     #[doc = include_str!("../../docs/recipes/scheduled-jobs.md")]
     mod scheduled_jobs {}
     #[doc = include_str!("../../docs/recipes/service-discovery.md")]
