@@ -26,6 +26,8 @@ mod guide {
     mod blocking {}
     #[doc = include_str!("../../docs/client.md")]
     mod client {}
+    #[doc = include_str!("../../docs/client-settings.md")]
+    mod client_settings {}
     #[doc = include_str!("../../docs/getting-started.md")]
     mod getting_started {}
     #[doc = include_str!("../../docs/migration/curator.md")]
