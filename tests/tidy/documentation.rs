@@ -296,9 +296,9 @@ fn migration_guide_listings_match_tested_programs() {
 fn rust_samples_in_docs_are_compiled_as_doctests() {
     let doctests = read("examples/src/lib.rs");
     let mut violations = find_files("docs", &[".md"]);
-    // The samples in `docs/testing.md` are `#[test]` functions, so they are not compiled as
-    // doctests. They are compared with a test file instead.
-    violations.retain(|page| page != "docs/testing.md");
+    // The samples in these pages are `#[test]` functions, so they are not compiled as doctests.
+    // They are compared with a test file instead.
+    violations.retain(|page| page != "docs/testing.md" && page != "docs/seeded-tests.md");
     violations.retain(|page| read(page).contains("```rust") && !doctests.contains(page));
     assert_no_violations(
         "pages with Rust code must be included in examples/src/lib.rs",

@@ -1,4 +1,4 @@
-//! Fault injection tests, some of which appear in `docs/testing.md`.
+//! Fault injection tests, some of which appear in `docs/testing.md` and `docs/seeded-tests.md`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -388,20 +388,34 @@ fn server_readme_excerpt_matches_this_file() {
     );
 }
 
-#[test]
-fn guide_excerpts_match_this_file() {
-    let (guide, source) = (
-        include_str!("../../../docs/testing.md"),
-        include_str!("test_your_service.rs"),
-    );
-    let shown: Vec<_> = guide
-        .split("```rust\n")
+fn rust_blocks(page: &str) -> Vec<&str> {
+    page.split("```rust\n")
         .skip(1)
         .filter_map(|block| block.split("```").next())
-        .collect();
-    assert_eq!(shown.len(), 13, "the imports, eleven tests and a helper");
+        .collect()
+}
+
+#[test]
+fn testing_guide_excerpts_match_this_file() {
+    let shown = rust_blocks(include_str!("../../../docs/testing.md"));
+    assert_eq!(shown.len(), 11, "the imports and ten tests");
     for block in shown {
-        assert!(source.contains(block), "{block}");
+        assert!(
+            include_str!("test_your_service.rs").contains(block),
+            "{block}"
+        );
+    }
+}
+
+#[test]
+fn seeded_guide_excerpts_match_this_file() {
+    let shown = rust_blocks(include_str!("../../../docs/seeded-tests.md"));
+    assert_eq!(shown.len(), 2, "a test and a helper");
+    for block in shown {
+        assert!(
+            include_str!("test_your_service.rs").contains(block),
+            "{block}"
+        );
     }
 }
 
