@@ -34,8 +34,10 @@ check_sample() {
     paste_manifest "$markdown"
 
     code=$(sed -n "$((line + 1)),\$ { /^\`\`\`/q; p }" "$page")
-    # This page's samples share their imports.
-    [ "$page" != docs/testing.md ] || code=$(code_blocks rust <"$page")
+    # The samples of each of these pages share their imports.
+    case $page in
+        docs/testing.md | docs/seeded-tests.md) code=$(code_blocks rust <"$page") ;;
+    esac
     code='#![allow(dead_code)]'$'\n'$code
 
     # Only a sample that starts a server gets the dev-dependencies.

@@ -388,35 +388,37 @@ fn server_readme_excerpt_matches_this_file() {
     );
 }
 
-fn rust_blocks(page: &str) -> Vec<&str> {
-    page.split("```rust\n")
-        .skip(1)
+/// Checks that this file has the code of a page, and returns the number of samples with code.
+///
+/// Each page imports only what it uses, so imports are skipped. `.ci/run samples` compiles them.
+fn assert_excerpts_match(page: &str) -> usize {
+    let source = include_str!("test_your_service.rs");
+    let blocks = page.split("```rust\n").skip(1);
+    let excerpts: Vec<_> = blocks
         .filter_map(|block| block.split("```").next())
-        .collect()
+        .map(without_imports)
+        .filter(|code| !code.is_empty())
+        .collect();
+    for excerpt in &excerpts {
+        assert!(source.contains(excerpt), "{excerpt}");
+    }
+    excerpts.len()
+}
+
+fn without_imports(mut code: &str) -> &str {
+    while code.starts_with("use ") {
+        let (_import, rest) = code.split_once(";\n").unwrap();
+        code = rest.trim_start();
+    }
+    code
 }
 
 #[test]
-fn testing_guide_excerpts_match_this_file() {
-    let shown = rust_blocks(include_str!("../../../docs/testing.md"));
-    assert_eq!(shown.len(), 11, "the imports and ten tests");
-    for block in shown {
-        assert!(
-            include_str!("test_your_service.rs").contains(block),
-            "{block}"
-        );
-    }
-}
-
-#[test]
-fn seeded_guide_excerpts_match_this_file() {
-    let shown = rust_blocks(include_str!("../../../docs/seeded-tests.md"));
-    assert_eq!(shown.len(), 2, "a test and a helper");
-    for block in shown {
-        assert!(
-            include_str!("test_your_service.rs").contains(block),
-            "{block}"
-        );
-    }
+fn guide_excerpts_match_this_file() {
+    let testing = include_str!("../../../docs/testing.md");
+    assert_eq!(assert_excerpts_match(testing), 8, "eight tests");
+    let seeded = include_str!("../../../docs/seeded-tests.md");
+    assert_eq!(assert_excerpts_match(seeded), 2, "a test and a helper");
 }
 
 #[tokio::test(start_paused = true)]
