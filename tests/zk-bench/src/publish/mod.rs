@@ -8,6 +8,7 @@ mod svg;
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -114,7 +115,7 @@ pub(crate) fn run(harness: &Harness, docs: &Path, resume: bool) -> BenchResult<(
     let setup = json!({
         "machine": procfs::machine(),
         "disk": procfs::disk(&harness.dir)?,
-        "version": env!("CARGO_PKG_VERSION"),
+        "commit": current_commit()?,
         "server": harness.programs.name(ServerKind::Apache)?,
         "library": harness.programs.curator_name()?,
         "rounds": harness.rounds.to_string(),
@@ -143,6 +144,23 @@ pub(crate) fn run(harness: &Harness, docs: &Path, resume: bool) -> BenchResult<(
         write(&docs.join(RESULTS_FILE), &format!("{results:#}\n"))?;
     }
     render::run(docs)
+}
+
+/// Returns the commit that is checked out. The version number does not identify the measured code,
+/// because it stays the same between releases.
+fn current_commit() -> BenchResult<String> {
+    let output = Command::new("git")
+        .args(["rev-parse", "--short=8", "HEAD"])
+        .current_dir(env!("CARGO_MANIFEST_DIR"))
+        .output()
+        .with_context(|| "run git".to_owned())?;
+    if !output.status.success() {
+        return Err(BenchError::Setup(format!(
+            "failed to find the current commit: {}",
+            String::from_utf8_lossy(&output.stderr).trim()
+        )));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
 /// Checks a few times, because a suite's files may still be being flushed or deleted.

@@ -107,9 +107,9 @@ fn render(docs: &Path) -> BenchResult<Vec<(&'static str, String)>> {
     let field = |key| results["setup"][key].as_str().ok_or_else(|| invalid(key));
     let notes = [
         "Bars show medians and whiskers the range. Each group has its own scale, which starts at zero.".to_owned(),
-        format!("Version {}; {}; {date}", field("version")?, field("machine")?),
+        format!("Commit {}; {}; {date}", field("commit")?, field("machine")?),
     ];
-    let keys = ["version", "server", "library", "machine", "disk", "rounds"];
+    let keys = ["commit", "server", "library", "machine", "disk", "rounds"];
     let mut setup = Table::new(&keys);
     let cells = keys.into_iter().map(|key| field(key).map(str::to_owned));
     setup.add_row(cells.collect::<BenchResult<_>>()?);
