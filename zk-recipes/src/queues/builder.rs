@@ -7,9 +7,7 @@ use tokio::sync::Semaphore;
 use zk_client::{Client, IntoPath};
 use zk_proto::ZPathBuf;
 
-use super::capacity::Capacity;
 use super::consumer::Source;
-use super::deferred_acks::DeferredAcks;
 use super::failures::Failures;
 use super::names::Kind;
 use super::shared::Shared;
@@ -250,14 +248,12 @@ impl QueueBuilder<()> {
             kind,
             path,
             acks: Arc::new(Semaphore::new(MAX_BACKGROUND_ACKS as usize)),
-            deferred_acks: DeferredAcks::default(),
             failures: Failures::default(),
             commit_markers: CommitMarkers::in_container(client.clone(), marker_path),
             client,
             lock_path,
             dead_letter_path,
             options: self.options,
-            capacity: Capacity::default(),
         };
         Ok(Arc::new(Shared::new(store)))
     }

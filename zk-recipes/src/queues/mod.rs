@@ -65,6 +65,7 @@ mod failures;
 mod kinds;
 mod names;
 mod prefetch_buffer;
+mod producer;
 mod put;
 mod put_buffer;
 mod redelivery;

@@ -1,9 +1,12 @@
 //! The state and the operations that all queue types share.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
+use super::consumer::Source;
+use super::deferred_acks::DeferredAcks;
 use super::failures::FailureCursor;
-use super::put_buffer::PutBuffer;
+use super::producer::Producer;
+use super::serializer::Deserializer;
 use super::store::{ItemStore, MAX_BACKGROUND_ACKS, QueuedItem};
 use crate::error::Error;
 use crate::operation::Operation;
@@ -12,21 +15,26 @@ use crate::operation::Operation;
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) store: Arc<ItemStore>,
-    put_buffer: OnceLock<PutBuffer>,
+    pub(super) producer: Producer,
+    deferred_acks: Arc<DeferredAcks>,
 }
 
 impl Shared {
     pub(super) fn new(store: ItemStore) -> Self {
+        let store = Arc::new(store);
         Self {
-            store: Arc::new(store),
-            put_buffer: OnceLock::new(),
+            producer: Producer::new(Arc::clone(&store)),
+            store,
+            deferred_acks: Arc::default(),
         }
     }
 
-    /// Returns the buffer for background puts, and starts its task on first use.
-    pub(super) fn put_buffer(&self) -> &PutBuffer {
-        self.put_buffer
-            .get_or_init(|| PutBuffer::start(Arc::clone(&self.store)))
+    pub(super) fn source(&self, deserializer: Deserializer) -> Source {
+        Source {
+            store: Arc::clone(&self.store),
+            deferred_acks: Arc::clone(&self.deferred_acks),
+            deserializer,
+        }
     }
 
     /// Bounds a query by the user's retry policy.
@@ -71,11 +79,9 @@ impl Shared {
     }
 
     async fn wait_idle(&self) -> Result<(), Error> {
-        if let Some(put_buffer) = self.put_buffer.get() {
-            put_buffer.flush().await?;
-        }
+        self.producer.flush().await?;
         // Each background ack holds a permit, so all of them are free once the acks have completed.
         drop(self.store.acks.acquire_many(MAX_BACKGROUND_ACKS).await);
-        self.store.deferred_acks.write(&self.store).await
+        self.deferred_acks.write(&self.store).await
     }
 }
