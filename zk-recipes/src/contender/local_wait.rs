@@ -19,7 +19,7 @@ impl WaitQueue {
         &self,
         give_up: impl Future<Output = Result<(), E>>,
     ) -> Result<Option<Turn>, E> {
-        let turn = SharedLine::of_lock(&self.client, self.path(), self.rules.marker()).join();
+        let turn = SharedLine::of_lock(&self.client, self.path(), self.rules.lock_name()).join();
         if turn.is_first() {
             self.follow_deletes().await;
             return Ok(Some(turn));

@@ -383,10 +383,10 @@ impl Contender {
         let client = &queue.client;
         let connection = ConnectionMonitor::new(client);
         let data = queue.data();
-        let marker = queue.rules.marker();
+        let lock_name = queue.rules.lock_name();
         let list = || queue.listing();
         let (node, prefetched) =
-            OwnedNode::create_and_list(client, queue.path(), marker, &data, list).await?;
+            OwnedNode::create_and_list(client, queue.path(), lock_name, &data, list).await?;
         let mut czxids = Czxids::default();
         czxids.insert(node.name(), node.stat().czxid);
         Ok(Self {

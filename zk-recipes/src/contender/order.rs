@@ -1,7 +1,7 @@
 //! The names and the order of the contenders' nodes, as in Curator and kazoo.
 //!
 //! A node's name ends with a fixed string, such as `lock-`, followed by a [`Sequence`]. The fixed
-//! string is called the *marker*. Recipes use the known markers to
+//! string is called the *lock name*. Recipes use the known lock names to
 //! [detect](QueueRules::reject_other_recipes) an incompatible recipe on the same path.
 //!
 //! Given the children of a path and the name of our node, these functions determine whether our
@@ -59,7 +59,7 @@ pub(crate) const KAZOO_SEMAPHORE_SUFFIX: &str = "-__lock__";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Role {
     /// The part of the node name directly before the sequence number.
-    marker: String,
+    lock_name: String,
     /// Whether several contenders with this role can hold the lock at once.
     is_shared: bool,
 }
@@ -68,9 +68,9 @@ impl Role {
     /// Creates an exclusive role, which waits for all earlier contenders.
     ///
     /// Mutexes, writers and leader candidates use an exclusive role.
-    pub(crate) fn exclusive(marker: impl Into<String>) -> Self {
+    pub(crate) fn exclusive(lock_name: impl Into<String>) -> Self {
         Self {
-            marker: marker.into(),
+            lock_name: lock_name.into(),
             is_shared: false,
         }
     }
@@ -78,9 +78,9 @@ impl Role {
     /// Creates a shared role, which waits only for earlier exclusive contenders.
     ///
     /// The readers of a read-write lock use a shared role.
-    pub(crate) fn shared(marker: impl Into<String>) -> Self {
+    pub(crate) fn shared(lock_name: impl Into<String>) -> Self {
         Self {
-            marker: marker.into(),
+            lock_name: lock_name.into(),
             is_shared: true,
         }
     }
@@ -240,8 +240,8 @@ impl QueueRules {
             .find(|name| known_contender(name).is_some_and(came_first))
     }
 
-    pub(crate) fn marker(&self) -> &str {
-        &self.own.marker
+    pub(crate) fn lock_name(&self) -> &str {
+        &self.own.lock_name
     }
 
     /// Returns a node name for this client's role that has the same sequence number as the
@@ -254,17 +254,17 @@ impl QueueRules {
         if !number.is_ordered() {
             return None;
         }
-        Some(format!("{}{:010}", self.marker(), number.number()))
+        Some(format!("{}{:010}", self.lock_name(), number.number()))
     }
 
     /// Returns whether the child `name` has the same role as this client's contenders.
     pub(crate) fn has_own_role(&self, name: &str) -> bool {
-        split_name(name, self.marker()).is_some()
+        split_name(name, self.lock_name()).is_some()
     }
 
-    /// Returns the markers of all roles, starting with this client's.
-    pub(crate) fn markers(&self) -> Vec<String> {
-        self.roles().map(|role| role.marker.clone()).collect()
+    /// Returns the lock names of all roles, starting with this client's.
+    pub(crate) fn lock_names(&self) -> Vec<String> {
+        self.roles().map(|role| role.lock_name.clone()).collect()
     }
 
     /// Returns all roles, starting with this client's.
@@ -272,20 +272,20 @@ impl QueueRules {
         std::iter::once(&self.own).chain(&self.others)
     }
 
-    /// Returns whether node names that use this client's marker can be parsed unambiguously.
+    /// Returns whether node names that use this client's lock name can be parsed unambiguously.
     ///
-    /// The marker is the part of the name that precedes the sequence number. It is invalid if it is
-    /// empty, consists only of dashes, or contains a slash. A contender with such a marker would
-    /// never find its own node.
-    pub(crate) fn has_valid_marker(&self) -> bool {
-        let marker = self.marker();
+    /// The lock name is the part of the name that precedes the sequence number. It is invalid if it
+    /// is empty, consists only of dashes, or contains a slash. A contender with such a lock name
+    /// would never find its own node.
+    pub(crate) fn has_valid_lock_name(&self) -> bool {
+        let lock_name = self.lock_name();
         let round_trips = |number: i32| {
-            let name = format!("_c_id-{marker}{number:010}");
-            split_name(&name, marker) == Some(("_c_id-", Sequence::new(number)))
+            let name = format!("_c_id-{lock_name}{number:010}");
+            split_name(&name, lock_name) == Some(("_c_id-", Sequence::new(number)))
         };
         // The extremes of the sequence counter, which cover each width and sign of the suffix.
         let numbers = [0, i32::MAX, -1, i32::MIN + 1, i32::MIN];
-        !marker.contains('/') && numbers.into_iter().all(round_trips)
+        !lock_name.contains('/') && numbers.into_iter().all(round_trips)
     }
 
     /// Returns whether new nodes are always added to the back of the queue.
@@ -313,7 +313,7 @@ impl QueueRules {
     /// Returns the child's role and sequence number, or `None` if it is not a contender.
     fn parse(&self, name: &str) -> Option<(&Role, Sequence)> {
         self.roles().find_map(|role| {
-            let (_, sequence) = split_name(name, &role.marker)?;
+            let (_, sequence) = split_name(name, &role.lock_name)?;
             Some((role, sequence))
         })
     }
@@ -432,7 +432,7 @@ impl QueueRules {
 pub(crate) fn known_contender(name: &str) -> Option<Sequence> {
     CONTENDER_NAMES
         .iter()
-        .find_map(|marker| split_name(name, marker).map(|(_, number)| number))
+        .find_map(|lock_name| split_name(name, lock_name).map(|(_, number)| number))
 }
 
 /// Returns the contender with the lowest sequence number, for display.
@@ -572,18 +572,18 @@ impl Sequence {
     }
 }
 
-/// Splits a name of the form `<prefix><marker><sequence>` into its prefix and sequence number.
+/// Splits a name of the form `<prefix><lock name><sequence>` into its prefix and sequence number.
 ///
 /// The prefix may be empty, a protected-create prefix, or whatever another client library uses. The
-/// marker may contain digits.
-pub(crate) fn split_name<'a>(name: &'a str, marker: &str) -> Option<(&'a str, Sequence)> {
-    // Try both possible suffix widths instead of searching for the marker, which could match inside
-    // the number.
+/// lock name may contain digits.
+pub(crate) fn split_name<'a>(name: &'a str, lock_name: &str) -> Option<(&'a str, Sequence)> {
+    // Try both possible suffix widths instead of searching for the lock name, which could match
+    // inside the number.
     let widths = [SEQUENCE_DIGITS, SEQUENCE_DIGITS + 1];
     widths.into_iter().find_map(|width| {
         let suffix_start = name.len().checked_sub(width)?;
         let (head, suffix) = name.split_at_checked(suffix_start)?;
-        let prefix = head.strip_suffix(marker)?;
+        let prefix = head.strip_suffix(lock_name)?;
         Some((prefix, Sequence::parse(suffix)?))
     })
 }

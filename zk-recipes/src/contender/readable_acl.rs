@@ -24,7 +24,7 @@ impl WaitQueue {
     }
 
     fn node_acl(&self) -> Vec<Acl> {
-        let path = child_path(self.path(), self.rules.marker());
+        let path = child_path(self.path(), self.rules.lock_name());
         self.client.default_acl(&path)
     }
 }

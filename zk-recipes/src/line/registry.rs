@@ -15,7 +15,7 @@ use crate::sync::Mutex;
 struct LockId {
     server_path: ZPathBuf,
     /// Locks on one path do not wait for each other if their nodes have different names.
-    marker: String,
+    lock_name: String,
 }
 
 #[derive(Debug, Default)]
@@ -29,11 +29,12 @@ pub(super) struct Registration {
 }
 
 impl SharedLine {
-    /// Returns the line of the calls whose nodes are under `path` and have `marker` in their names.
-    pub(crate) fn of_lock(client: &Client, path: ZPath<'_>, marker: &str) -> Arc<Self> {
+    /// Returns the line of the calls whose nodes are under `path` and have `lock_name` in their
+    /// names.
+    pub(crate) fn of_lock(client: &Client, path: ZPath<'_>, lock_name: &str) -> Arc<Self> {
         let id = Arc::new(LockId {
             server_path: path.prepend_chroot(client.root().as_path()),
-            marker: marker.to_owned(),
+            lock_name: lock_name.to_owned(),
         });
         let registry = client.extension::<Registry>();
         let mut lines = registry.0.lock();

@@ -86,7 +86,7 @@ impl QueueLock {
             location: Location::new(&queue.client, queue.path()),
             lock: Arc::new(Lock {
                 kind,
-                names: queue.rules.markers(),
+                names: queue.rules.lock_names(),
                 path: queue.path.clone(),
                 client: queue.client.clone(),
                 user_client: queue.user_client.clone(),
@@ -393,9 +393,9 @@ macro_rules! acquiring {
             ///
             /// # Panics
             ///
-            /// Panics unless polled in a tokio runtime with timers, because the guard is monitored by a
-            /// background task. If the runtime shuts down before the guard is dropped, the guard is
-            /// marked as lost with the reason
+            /// Panics unless polled in a tokio runtime with timers, because the guard is monitored
+            /// by a background task. If the runtime shuts down before the guard is dropped, the
+            /// guard is marked as lost with the reason
             /// [`RuntimeShutdown`](crate::guard::LossReason::RuntimeShutdown).
             ///
             /// # Cancellation

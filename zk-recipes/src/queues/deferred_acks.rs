@@ -8,22 +8,22 @@ use std::sync::{Arc, Weak};
 
 use futures_util::future::join_all;
 
-use super::claim::Lease;
+use super::claim::ItemWriter;
 use super::store::ItemStore;
 use crate::error::{Error, ErrorKind};
 use crate::sync::Mutex;
 
 /// The claims of one queue instance that may have unwritten acks.
 #[derive(Debug, Default)]
-pub(super) struct DeferredAcks(Mutex<Vec<Weak<Lease>>>);
+pub(super) struct DeferredAcks(Mutex<Vec<Weak<ItemWriter>>>);
 
 impl DeferredAcks {
-    /// Records that `lease` has deferred an ack, and forgets the claims that have been released.
-    pub(super) fn add(&self, lease: &Arc<Lease>) {
-        let lease = Arc::downgrade(lease);
-        let mut leases = self.0.lock();
-        leases.retain(|other| other.strong_count() > 0 && !other.ptr_eq(&lease));
-        leases.push(lease);
+    /// Records that `writer` has deferred an ack, and forgets the claims that have been released.
+    pub(super) fn add(&self, writer: &Arc<ItemWriter>) {
+        let writer = Arc::downgrade(writer);
+        let mut writers = self.0.lock();
+        writers.retain(|other| other.strong_count() > 0 && !other.ptr_eq(&writer));
+        writers.push(writer);
     }
 
     /// Writes the acks that have been deferred so far, and records any failures in `store`.
@@ -32,15 +32,15 @@ impl DeferredAcks {
     ///
     /// Cancel safe. The writes continue in the background.
     pub(super) async fn write(&self, store: &Arc<ItemStore>) -> Result<(), Error> {
-        let leases: Vec<_> = self.0.lock().iter().filter_map(Weak::upgrade).collect();
-        if leases.is_empty() {
+        let writers: Vec<_> = self.0.lock().iter().filter_map(Weak::upgrade).collect();
+        if writers.is_empty() {
             return Ok(());
         }
         let runtime_shut_down = |_| Error::new(store.path.as_str(), ErrorKind::Closed);
         let store = Arc::clone(store);
         // A canceled write would leave the node's version unknown, and fail the claim's later acks.
         let task = tokio::spawn(async move {
-            join_all(leases.iter().map(|lease| lease.flush_acks(&store))).await;
+            join_all(writers.iter().map(|writer| writer.flush_acks(&store))).await;
         });
         task.await.map_err(runtime_shut_down)
     }

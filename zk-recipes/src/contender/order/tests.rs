@@ -74,14 +74,14 @@ fn conflict_is_reported_if_other_recipe_joined_first() {
     let strict = strict.with_role(Role::exclusive("latch-"));
     assert_eq!(strict.find_conflict([first, A], A), None);
     // A node of any other known recipe is a conflict.
-    for marker in CONTENDER_NAMES {
+    for lock_name in CONTENDER_NAMES {
         let (before, after) = (
-            format!("id-{marker}0000000000"),
-            format!("{marker}0000000002"),
+            format!("id-{lock_name}0000000000"),
+            format!("{lock_name}0000000002"),
         );
         let found = locks().reject_other_recipes();
         let found = found.find_conflict([&*after, &*before, A], A);
-        assert_eq!(found, (marker != "lock-").then_some(&*before));
+        assert_eq!(found, (lock_name != "lock-").then_some(&*before));
     }
     for foreign in ["README", "lease-0000000000", "__READ__", "leases"] {
         assert_eq!(
@@ -163,16 +163,16 @@ fn mutex_waits_for_kazoo_node_when_configured_to_recognize_it() {
 
 #[test]
 fn lock_names_that_make_node_names_ambiguous_are_rejected() {
-    for marker in ["lock-", "__lock__", "0", "1-", "é", "-latch"] {
+    for lock_name in ["lock-", "__lock__", "0", "1-", "é", "-latch"] {
         assert!(
-            QueueRules::new(Role::exclusive(marker)).has_valid_marker(),
-            "{marker}"
+            QueueRules::new(Role::exclusive(lock_name)).has_valid_lock_name(),
+            "{lock_name}"
         );
     }
-    for marker in ["", "-", "--", "a/b", "/"] {
+    for lock_name in ["", "-", "--", "a/b", "/"] {
         assert!(
-            !QueueRules::new(Role::exclusive(marker)).has_valid_marker(),
-            "{marker}"
+            !QueueRules::new(Role::exclusive(lock_name)).has_valid_lock_name(),
+            "{lock_name}"
         );
     }
 }
@@ -383,7 +383,7 @@ fn rejects_malformed_suffixes() {
 }
 
 #[test]
-fn split_uses_last_marker() {
+fn split_uses_last_lock_name() {
     let name = "lock-0000000009-lock-0000000002";
     assert_eq!(
         split_name(name, "lock-"),
@@ -392,12 +392,12 @@ fn split_uses_last_marker() {
 }
 
 #[test]
-fn split_handles_marker_that_also_appears_in_the_sequence_number() {
-    for marker in ["0", "00", "5", "10", "1-", "é"] {
+fn split_handles_lock_name_that_also_appears_in_the_sequence_number() {
+    for lock_name in ["0", "00", "5", "10", "1-", "é"] {
         for number in [5, 0, 1_000_000_000, 2_105_500_105, -5, -1_000_000_000] {
-            let name = format!("_c_id-x{marker}{number:010}");
+            let name = format!("_c_id-x{lock_name}{number:010}");
             let expected = Some(("_c_id-x", Sequence(number)));
-            assert_eq!(split_name(&name, marker), expected, "{name}");
+            assert_eq!(split_name(&name, lock_name), expected, "{name}");
         }
     }
     assert_eq!(split_name("é000000001", "é"), None);
@@ -424,7 +424,7 @@ proptest! {
     }
 
     #[test]
-    fn split_never_panics(name: String, marker in "[a-z-]{1,5}") {
-        let _ = split_name(&name, &marker);
+    fn split_never_panics(name: String, lock_name in "[a-z-]{1,5}") {
+        let _ = split_name(&name, &lock_name);
     }
 }

@@ -101,16 +101,14 @@ async fn is_same_ensemble(from: &Location<'_>, to: &Location<'_>) -> Result<bool
     // A matching czxid and ctime do not prove that the ensembles are the same. Nodes created in one
     // transaction share both values, as do nodes in ensembles cloned from the same data files. To
     // be sure, create a node on the target and look for it on the source.
-    let marker = create_marker(target, &to.full_path)
-        .await
-        .map_err(|error| {
-            target_failure(error).with_note(
-                "zk must create a temporary node on the --to servers to check whether they are the \
+    let probe = create_probe(target, &to.full_path).await.map_err(|error| {
+        target_failure(error).with_note(
+            "zk must create a temporary node on the --to servers to check whether they are the \
                  same ensemble as the source",
-            )
-        })?;
-    let is_visible = exists_after_sync(source, &marker).await;
-    target.delete(&marker).await.map_err(target_failure)?;
+        )
+    })?;
+    let is_visible = exists_after_sync(source, &probe).await;
+    target.delete(&probe).await.map_err(target_failure)?;
     Ok(is_visible?)
 }
 
@@ -123,14 +121,14 @@ fn creation_id(stat: &Stat) -> (i64, i64) {
 ///
 /// The node is created under `/` if the ACL allows it. Otherwise, each node on the way from `/` to
 /// `path` is tried as the parent.
-async fn create_marker(client: &Client, path: &str) -> Result<String, Error> {
+async fn create_probe(client: &Client, path: &str) -> Result<String, Error> {
     let ends = path.match_indices('/').skip(1).map(|(end, _)| end);
     let mut ancestors = ends.chain([path.len()]).map(|end| &path[..end]);
     let (mut parent, mut no_auth_error) = ("/", None);
     loop {
-        let marker = join_path(parent, "/zk-cp");
+        let probe = join_path(parent, "/zk-cp");
         // Protected mode adds a unique ID to the name.
-        let create = client.create(&marker, "").mode(CreateMode::Ephemeral);
+        let create = client.create(&probe, "").mode(CreateMode::Ephemeral);
         let error = match create.protected().await {
             Ok(created) => return Ok(created.path.to_string()),
             Err(error) => error,

@@ -23,7 +23,7 @@ pub(super) enum Failure {
 }
 
 /// The exclusive use of a marker. Unless it is [released](Self::release), the marker is deleted.
-pub(super) struct Lease<'m> {
+pub(super) struct Checkout<'m> {
     markers: &'m CommitMarkers,
     /// A view that is pinned to the marker's session.
     client: Client,
@@ -38,7 +38,7 @@ pub(super) struct Lease<'m> {
     pub(super) has_lost_attempt: bool,
 }
 
-impl<'m> Lease<'m> {
+impl<'m> Checkout<'m> {
     pub(super) fn new(markers: &'m CommitMarkers, marker: Marker) -> Self {
         let path = markers.parent.join(marker.name());
         Self {
