@@ -11,26 +11,22 @@
 // Each item is a persistent sequential node under the queue's path. These queues are unrelated to
 // the wait queues used by the lock recipes.
 //
+// Apart from the public types and their builder, a module imports only from those below it.
+//
 // | Module | Responsibility | I/O |
 // |---|---|---|
-// | `names` | Encodes order, priority, id and due time in node names | no |
-// | `envelope` | Encodes items as node data | no |
-// | `backlog` | Makes all of a consumer's decisions | no |
-// | `redelivery` | Computes the backoff and enforces the delivery limit | no |
-// | `serializer` | Converts typed items to and from bytes | no |
-// | `prefetch_buffer` | Passes claimed items from a consumer's task to the application | no |
-// | `delivery` | Lets the application run work on an item and finish it | yes |
-// | `claim` | Claims, acknowledges and moves items | yes |
-// | `claim_nodes` | Keeps a stale claim from affecting a later claim on the same item | yes |
-// | `deferred_acks` | Lets `flush` write the acks within a node that has several items | yes |
-// | `take` | Removes an item without claiming it | yes |
-// | `failures` | Records background failures for `flush` to report | no |
-// | `consumer` | Runs the consumer's event loop | yes |
-// | `put` | Defines a put and its options | yes |
-// | `put_buffer` | Batches background puts | yes |
+// | `kinds`, `simple`, `sharder` | The public queue types | yes |
+// | `builder` | Checks a queue's paths and options | no |
 // | `shared` | Has the operations that all queue types share | yes |
-// | `store` | Adds, lists and removes items | yes |
-// | `capacity` | Makes puts wait while the queue is full | yes |
+// | `producer` | Adds items, at once or in the background, within the queue's capacity | yes |
+// | `consumer` | Watches the queue, chooses items and delivers them | yes |
+// | `claim` | Claims, acknowledges, moves and releases items | yes |
+// | `store` | Adds, lists and removes item nodes | yes |
+// | `failures` | Records background failures for `flush` to report | no |
+// | `envelope` | Encodes items as node data | no |
+// | `redelivery` | Computes the backoff and enforces the delivery limit | no |
+// | `names` | Encodes order, priority, id and due time in node names | no |
+// | `serializer` | Converts typed items to and from bytes | no |
 //
 // # Claiming an item
 //
@@ -52,22 +48,14 @@
 // the producer checks the marker to find out whether the put committed. A producer that may not
 // create a marker does without it, and reports a lost reply as an unknown outcome.
 
-mod backlog;
 mod builder;
-mod capacity;
 mod claim;
-mod claim_nodes;
 mod consumer;
-mod deferred_acks;
-mod delivery;
 mod envelope;
 mod failures;
 mod kinds;
 mod names;
-mod prefetch_buffer;
 mod producer;
-mod put;
-mod put_buffer;
 mod redelivery;
 mod serializer;
 #[cfg(feature = "queue-sharder")]
@@ -76,15 +64,14 @@ mod shared;
 #[cfg(feature = "simple-queue")]
 mod simple;
 mod store;
-mod take;
 
 pub use builder::{Queue, QueueBuilder, RawQueue};
-pub use consumer::QueueConsumer;
-pub use delivery::Delivery;
+pub use consumer::delivery::Delivery;
+pub use consumer::stream::QueueConsumer;
 pub use kinds::{
     DistributedDelayQueue, DistributedIdQueue, DistributedPriorityQueue, DistributedQueue,
 };
-pub use put::Put;
+pub use producer::put::Put;
 pub use serializer::IntoItem;
 #[cfg(feature = "queue-sharder")]
 pub use sharder::{QueueSharder, QueueSharderBuilder, ShardedConsumer};

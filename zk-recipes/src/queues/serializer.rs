@@ -43,7 +43,7 @@ byte_items!(
 type Convert<A, B> = Arc<dyn Fn(&A) -> Result<B, String> + Send + Sync>;
 
 /// A type-erased [`Format`].
-pub(super) struct Serializer<T> {
+pub(crate) struct Serializer<T> {
     serialize: Convert<T, Bytes>,
     deserialize: Convert<Bytes, T>,
 }

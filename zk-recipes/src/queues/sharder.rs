@@ -22,8 +22,9 @@ use zk_client::__private::protected::random_id;
 use zk_client::{Client, IntoPath, OneshotWatch, ZPath, ZPathBuf};
 
 use super::builder::{Queue, QueueBuilder, RawQueue};
-use super::consumer::{Consumer, DeliveryMode, Received, RoundRobin, Source, typed, typed_all};
-use super::delivery::Delivery;
+use super::consumer::delivery::Delivery;
+use super::consumer::stream::{Consumer, Received, RoundRobin, typed, typed_all};
+use super::consumer::{DeliveryMode, Source};
 use super::kinds::DistributedQueue;
 use super::store::create_path;
 use crate::error::{Error, ErrorKind};

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use super::claim::deferred_acks::DeferredAcks;
 use super::consumer::Source;
-use super::deferred_acks::DeferredAcks;
 use super::failures::FailureCursor;
 use super::producer::Producer;
 use super::serializer::Deserializer;

@@ -573,11 +573,11 @@ fn table() -> Vec<Case> {
             put("x", SECOND) => Write, put_at("x", std::time::UNIX_EPOCH) => Write,
         }
         "queues/kinds": handle c, r = DistributedIdQueue::new(c, PATH)? => r { put("x", "id") => Write, remove("id") => Write, }
-        "queues/put": handle c, r = Calls(c.clone()) => r { send() => Write, buffered() => Returns, }
-        "queues/consumer": handle c, mut r = DistributedQueue::new(c, PATH)?.consume() => r { next() => Waits, }
-        "queues/consumer": cold c, mut r = Drain(DistributedQueue::new(c, PATH)?.consume()) => r { next() => Waits, }
-        "queues/consumer": held c, (_delivery, mut r) = delivery(c).await? => r { close() => Shutdown, }
-        "queues/delivery": held c, (r, _consumer) = delivery(c).await? => r {
+        "queues/producer/put": handle c, r = Calls(c.clone()) => r { send() => Write, buffered() => Returns, }
+        "queues/consumer/stream": handle c, mut r = DistributedQueue::new(c, PATH)?.consume() => r { next() => Waits, }
+        "queues/consumer/stream": cold c, mut r = Drain(DistributedQueue::new(c, PATH)?.consume()) => r { next() => Waits, }
+        "queues/consumer/stream": held c, (_delivery, mut r) = delivery(c).await? => r { close() => Shutdown, }
+        "queues/consumer/delivery": held c, (r, _consumer) = delivery(c).await? => r {
             run(endless()) => Returns, ack() => Write,
             requeue() => Write, dead_letter() => Write, release() => Shutdown,
         }

@@ -14,9 +14,6 @@ use tracing::{Instrument as _, Span};
 use zk_client::__private::{ClientExt as _, PendingItems};
 use zk_client::{Outcome, ZPath, ZPathBuf};
 
-use super::claim::{Claim, MoveTarget, REDELIVERY_HINT};
-use super::names::ItemKey;
-use super::redelivery::{History, wall_ms};
 use super::take::in_doubt_error;
 use crate::error::{Error, ErrorKind};
 use crate::guard::run::Runner;
@@ -24,13 +21,17 @@ use crate::guard::supervisor::{PollWork, Supervised, Supervisor};
 use crate::guard::task::{AnyValue, BlockingWork, Task, erase};
 use crate::guard::{GuardTask, GuardWatcher, StopWhen};
 use crate::operation::{Operation, WriteFlag};
+use crate::queues::claim::writer::REDELIVERY_HINT;
+use crate::queues::claim::{Claim, MoveTarget};
+use crate::queues::names::ItemKey;
+use crate::queues::redelivery::{History, wall_ms};
 use crate::session::background_result::BackgroundResult;
 use crate::telemetry::{self, Activity};
 
 pub(super) const MOVE_FAILED_MESSAGE: &str =
     "failed to requeue an item that was already removed from its queue";
 
-/// An item received from a [`QueueConsumer`](super::QueueConsumer).
+/// An item received from a [`QueueConsumer`](crate::queues::QueueConsumer).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -56,13 +57,13 @@ pub(super) const MOVE_FAILED_MESSAGE: &str =
 ///
 /// No other consumer receives the item while this value exists and the session is alive. Dropping
 /// the delivery counts as a failed [attempt](Self::attempt): the item keeps its position in the
-/// queue and is redelivered after a [backoff](super::QueueBuilder::redelivery_backoff). To give an
-/// item back without a failure, call [`release`](Self::release). If the process dies, the item is
-/// redelivered when the session expires. Items can therefore be delivered more than once, so
-/// processing must be idempotent.
+/// queue and is redelivered after a [backoff](crate::queues::QueueBuilder::redelivery_backoff). To
+/// give an item back without a failure, call [`release`](Self::release). If the process dies, the
+/// item is redelivered when the session expires. Items can therefore be delivered more than once,
+/// so processing must be idempotent.
 ///
-/// An item from [`consume_at_most_once`](super::DistributedQueue::consume_at_most_once) has already
-/// been removed from the queue, and is lost if it is dropped.
+/// An item from [`consume_at_most_once`](crate::queues::DistributedQueue::consume_at_most_once) has
+/// already been removed from the queue, and is lost if it is dropped.
 ///
 /// # Lost claims
 ///
@@ -224,21 +225,22 @@ impl<T> Delivery<T> {
         &self.receipt.claim.key.name
     }
 
-    /// Returns the item's id, if it came from a [`DistributedIdQueue`](super::DistributedIdQueue).
+    /// Returns the item's id, if it came from a
+    /// [`DistributedIdQueue`](crate::queues::DistributedIdQueue).
     pub fn id(&self) -> Option<&str> {
         let claim = &self.receipt.claim;
         claim.key.id(claim.claimer.store.kind)
     }
 
     /// Returns the item's priority, if it came from a
-    /// [`DistributedPriorityQueue`](super::DistributedPriorityQueue).
+    /// [`DistributedPriorityQueue`](crate::queues::DistributedPriorityQueue).
     pub fn priority(&self) -> Option<i32> {
         let claim = &self.receipt.claim;
         claim.key.priority(claim.claimer.store.kind)
     }
 
     /// Returns the item's due time, if it came from a
-    /// [`DistributedDelayQueue`](super::DistributedDelayQueue).
+    /// [`DistributedDelayQueue`](crate::queues::DistributedDelayQueue).
     pub fn due(&self) -> Option<SystemTime> {
         let claim = &self.receipt.claim;
         claim.key.due(claim.claimer.store.kind)
@@ -337,7 +339,7 @@ impl<T> Delivery<T> {
 
     /// Returns a watcher that other tasks can use to monitor the claim on this item.
     ///
-    /// Returns `None` for an [at-most-once](super::DistributedQueue::consume_at_most_once)
+    /// Returns `None` for an [at-most-once](crate::queues::DistributedQueue::consume_at_most_once)
     /// consumer.
     ///
     /// A transaction created with the watcher's [`fenced_multi`](GuardWatcher::fenced_multi) method
@@ -353,7 +355,7 @@ impl<T> Delivery<T> {
     /// Once this succeeds, the item is never delivered again. The exception is an item that shares
     /// its node with others, after Curator's `putMulti`: as in Curator, a crash before the node's
     /// last ack can redeliver the whole node, unless the queue's
-    /// [`flush`](super::DistributedQueue::flush) has stored the earlier acks.
+    /// [`flush`](crate::queues::DistributedQueue::flush) has stored the earlier acks.
     ///
     /// # Errors
     ///
@@ -375,9 +377,9 @@ impl<T> Delivery<T> {
     ///
     /// This lets the caller start on the next item right away. Up to 256 background acks are in
     /// flight at once, and the others wait for their turn. The queue's
-    /// [`flush`](super::DistributedQueue::flush) method waits for all of them and reports failures,
-    /// which are also logged. Items whose acks are unfinished when the process exits may be
-    /// redelivered.
+    /// [`flush`](crate::queues::DistributedQueue::flush) method waits for all of them and reports
+    /// failures, which are also logged. Items whose acks are unfinished when the process exits may
+    /// be redelivered.
     ///
     /// # Panics
     ///
@@ -422,7 +424,7 @@ impl<T> Delivery<T> {
     ///   the last of their deliveries ends, including those that the consumer has not yielded yet.
     ///   A task that was [spawned](Self::spawn) for one of them can keep the claim until it exits.
     ///   This call does not wait for that, but the consumer's
-    ///   [`close`](super::QueueConsumer::close) does, once you hold none of them.
+    ///   [`close`](crate::queues::QueueConsumer::close) does, once you hold none of them.
     /// * An item from an at-most-once consumer has already been removed, so it goes to the back.
     ///
     /// # Errors
@@ -452,8 +454,8 @@ impl<T> Delivery<T> {
     ///
     /// The item keeps its id, priority or due time, and is placed after all other items with the
     /// same priority or due time. It is redelivered after a
-    /// [backoff](super::QueueBuilder::redelivery_backoff). If this was the [last
-    /// attempt](super::QueueBuilder::max_deliveries), the item is dead-lettered instead.
+    /// [backoff](crate::queues::QueueBuilder::redelivery_backoff). If this was the [last
+    /// attempt](crate::queues::QueueBuilder::max_deliveries), the item is dead-lettered instead.
     ///
     /// # Errors
     ///
@@ -477,7 +479,7 @@ impl<T> Delivery<T> {
     /// Atomically moves the item to the dead-letter queue.
     ///
     /// Use this for items that cannot be processed. Read them with the queue's
-    /// [`dead_letters`](super::DistributedQueue::dead_letters) method.
+    /// [`dead_letters`](crate::queues::DistributedQueue::dead_letters) method.
     ///
     /// # Errors
     ///

@@ -14,9 +14,9 @@ use tokio::time::Instant;
 
 use super::backlog::{Demand, IDLE_TIMEOUT};
 use super::delivery::Delivery;
-use super::names::ItemKey;
 use crate::error::Error;
 use crate::guard::task::AnyValue;
+use crate::queues::names::ItemKey;
 use crate::session::AttemptError;
 use crate::sync::Mutex;
 
@@ -24,7 +24,7 @@ use crate::sync::Mutex;
 const PICKUP_DELAY_GROWTH: u32 = 4;
 
 /// The state shared between a consumer and its background task.
-pub(super) struct PrefetchBuffer {
+pub(crate) struct PrefetchBuffer {
     started: Instant,
     state: Mutex<State>,
     pub(super) wake_task: Notify,
@@ -116,7 +116,7 @@ impl PrefetchBuffer {
 
     /// Returns `true` if the buffer will never yield anything again.
     #[cfg(feature = "queue-sharder")]
-    pub(super) fn is_exhausted(&self) -> bool {
+    pub(crate) fn is_exhausted(&self) -> bool {
         let state = self.state();
         state.has_task_exited && state.ready.is_empty() && state.errors.is_empty()
     }

@@ -10,12 +10,12 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use pin_project_lite::pin_project;
 
+use super::Producer;
 use super::capacity::blocked_error;
-use super::producer::Producer;
-use super::serializer::{IntoItem, Serializer};
-use super::store::NewItem;
 use crate::error::{Error, ErrorKind};
 use crate::operation::{Operation, TimeLimit};
+use crate::queues::serializer::{IntoItem, Serializer};
+use crate::queues::store::NewItem;
 
 pin_project! {
     /// A request to add items to a queue, returned by the `put` methods.
@@ -63,7 +63,7 @@ pin_project! {
 
 impl<'q> Put<'q> {
     /// Creates a put for `items`, whose node names start with `name`.
-    pub(super) fn new<T>(
+    pub(crate) fn new<T>(
         producer: &'q Producer,
         serializer: &Serializer<T>,
         name: &str,
@@ -80,7 +80,7 @@ impl<'q> Put<'q> {
     }
 
     /// Creates a put that fails without sending a request.
-    pub(super) fn refused(producer: &'q Producer, kind: ErrorKind) -> Self {
+    pub(crate) fn refused(producer: &'q Producer, kind: ErrorKind) -> Self {
         let mut put = Self::empty(producer);
         put.items = Err(Error::new(producer.store.path.as_str(), kind));
         put
@@ -158,7 +158,7 @@ impl<'q> Put<'q> {
     /// * [`Request`](ErrorKind::Request) if the server rejects the items or is
     ///   [unreachable](Error::is_unreachable). The [`outcome`](Error::outcome) is unknown if a
     ///   reply was lost and the put ran out of time, the session ended, or its
-    ///   [commit marker](super::QueueBuilder::lock_path) was refused or deleted.
+    ///   [commit marker](crate::queues::QueueBuilder::lock_path) was refused or deleted.
     ///
     /// # Cancellation
     ///

@@ -12,13 +12,13 @@ use tokio::sync::{Mutex, MutexGuard, watch};
 use zk_client::{Client, Outcome};
 use zk_proto::ZPathBuf;
 
-use super::store::child_count;
 use crate::error::Error;
+use crate::queues::store::child_count;
 use crate::session::AttemptError;
 use crate::znode::persistent_watch::{ManagedWatch, WatchScope};
 
 #[derive(Debug)]
-pub(super) struct Capacity {
+pub(crate) struct Capacity {
     client: Client,
     path: ZPathBuf,
     limit: Option<u32>,

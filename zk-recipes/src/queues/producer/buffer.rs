@@ -9,9 +9,9 @@ use zk_client::__private::{ClientExt as _, PendingItems};
 use zk_client::Outcome;
 
 use super::capacity::{Capacity, blocked_error, no_room};
-use super::store::{ItemStore, NewItem};
 use crate::error::Error;
 use crate::operation::{Operation, WriteFlag};
+use crate::queues::store::{ItemStore, NewItem};
 use crate::session::{ConnectionMonitor, ConnectionState};
 use crate::znode::MAX_DATA_BYTES;
 
@@ -22,7 +22,7 @@ const MAX_BATCH_ITEMS: usize = 256;
 
 /// A handle to the task that batches background puts.
 #[derive(Debug)]
-pub(super) struct PutBuffer {
+pub(crate) struct PutBuffer {
     store: Arc<ItemStore>,
     commands: mpsc::UnboundedSender<Command>,
     /// A semaphore that applies backpressure when the buffer is full. Each permit represents one

@@ -35,7 +35,7 @@ pub(super) const CLAIM_NODE_OPS: usize = 2;
 
 /// The paths of one claim's nodes.
 #[derive(Clone, Debug)]
-pub(super) struct ClaimNodes {
+pub(crate) struct ClaimNodes {
     pub(super) claim: ZPathBuf,
     /// The parent of the token node.
     owner: ZPathBuf,
@@ -213,7 +213,7 @@ pub(super) struct StaleOwner {
 
 /// Finds the owner nodes that have no claim among `names`, the children of the lock path. Returns
 /// pairs of node name and item name.
-pub(super) fn abandoned_owners(names: &[String]) -> Vec<(&str, &str)> {
+pub(crate) fn abandoned_owners(names: &[String]) -> Vec<(&str, &str)> {
     let names: BTreeSet<_> = names.iter().map(String::as_str).collect();
     let owners = names
         .iter()

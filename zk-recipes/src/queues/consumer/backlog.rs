@@ -27,11 +27,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use bytes::Bytes;
-use zk_client::Stat;
-
-use super::names::{ItemKey, Kind};
-use super::redelivery::{Backoff, History};
+use crate::queues::claim::attempt::{Attempt, ItemNode};
+use crate::queues::names::{ItemKey, Kind};
+use crate::queues::redelivery::Backoff;
 
 /// How long a consumer keeps unused items, in addition to twice the [`Demand::pickup_delay`].
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -61,7 +59,7 @@ const PICKUP_DELAY_FACTOR: u32 = 2;
 const MIN_WRITE_LATENCY: Duration = Duration::from_millis(2);
 const MAX_HERD_PAUSE: Duration = Duration::from_secs(1);
 /// The range of an idle consumer's pause before it reacts to a new item, in round trips.
-pub(super) const IDLE_PAUSE_ROUND_TRIPS: usize = 32;
+pub(crate) const IDLE_PAUSE_ROUND_TRIPS: usize = 32;
 /// How often to list the claims while one of them may be hidden from the watch.
 const HIDDEN_CLAIM_INTERVAL: Duration = Duration::from_secs(5);
 /// The longest wait for a delayed item. The wall clock may be adjusted in the meantime.
@@ -69,7 +67,7 @@ const WALL_CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns a random pause of up to `round_trips` times `latency`, which keeps consumers from racing
 /// for the same item. `random` is between 0 and 1.
-pub(super) fn herd_pause(round_trips: usize, latency: Duration, random: f64) -> Duration {
+pub(crate) fn herd_pause(round_trips: usize, latency: Duration, random: f64) -> Duration {
     let range = latency.max(MIN_WRITE_LATENCY) * round_trips.min(MAX_SPREAD) as u32;
     range.min(MAX_HERD_PAUSE).mul_f64(random)
 }
@@ -96,15 +94,6 @@ pub(super) struct Demand {
     pub(super) pickup_delay: Duration,
 }
 
-/// An item's node, as it was read.
-#[derive(Clone, Debug)]
-pub(super) struct ItemNode {
-    pub(super) key: ItemKey,
-    pub(super) data: Bytes,
-    pub(super) stat: Stat,
-    pub(super) history: History,
-}
-
 /// What the driver must do next.
 #[derive(Debug)]
 pub(super) enum Step {
@@ -126,19 +115,6 @@ pub(super) enum Step {
     ReleaseBuffered,
     /// Wait for an event or a change in demand, for at most this long.
     Wait(Option<Duration>),
-}
-
-/// The result of a [`Step::Claim`].
-#[derive(Debug)]
-pub(super) enum Attempt {
-    /// Report the end of each claim with [`Backlog::on_released`].
-    Won(Vec<ItemKey>),
-    /// Another consumer holds the claim on this item.
-    Held(ItemKey),
-    /// This item was modified or deleted after it was read.
-    Changed(ItemKey),
-    /// This item's previous consumer has crashed.
-    Abandoned(ItemKey),
 }
 
 /// What this consumer has learned about an item that it could not simply claim.

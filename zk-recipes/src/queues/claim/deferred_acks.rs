@@ -8,14 +8,14 @@ use std::sync::{Arc, Weak};
 
 use futures_util::future::join_all;
 
-use super::claim::ItemWriter;
-use super::store::ItemStore;
+use super::writer::ItemWriter;
 use crate::error::{Error, ErrorKind};
+use crate::queues::store::ItemStore;
 use crate::sync::Mutex;
 
 /// The claims of one queue instance that may have unwritten acks.
 #[derive(Debug, Default)]
-pub(super) struct DeferredAcks(Mutex<Vec<Weak<ItemWriter>>>);
+pub(crate) struct DeferredAcks(Mutex<Vec<Weak<ItemWriter>>>);
 
 impl DeferredAcks {
     /// Records that `writer` has deferred an ack, and forgets the claims that have been released.
@@ -31,7 +31,7 @@ impl DeferredAcks {
     /// # Cancellation
     ///
     /// Cancel safe. The writes continue in the background.
-    pub(super) async fn write(&self, store: &Arc<ItemStore>) -> Result<(), Error> {
+    pub(crate) async fn write(&self, store: &Arc<ItemStore>) -> Result<(), Error> {
         let writers: Vec<_> = self.0.lock().iter().filter_map(Weak::upgrade).collect();
         if writers.is_empty() {
             return Ok(());

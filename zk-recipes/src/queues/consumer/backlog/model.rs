@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use proptest::prelude::*;
 
 use super::*;
+use crate::queues::redelivery::History;
 
 #[derive(Clone, Copy, Debug)]
 struct Config {
@@ -67,7 +68,7 @@ impl World {
 
     fn put(&mut self) {
         let prefix = match self.config.kind {
-            Kind::Priority => super::super::names::priority_prefix(self.rng.i32(-1..2)),
+            Kind::Priority => crate::queues::names::priority_prefix(self.rng.i32(-1..2)),
             Kind::Delay => format!("queue-|{:08X}|", self.now.wall_ms + self.rng.i64(0..3_000)),
             kind => kind.item_prefix().to_owned(),
         };

@@ -4,15 +4,15 @@ use bytes::Bytes;
 use zk_client::Stat;
 use zk_proto::ZPathBuf;
 
-use super::store::ItemStore;
 use crate::error::{Error, ErrorKind, QueueError};
+use crate::queues::store::ItemStore;
 use crate::session::AttemptError;
 use crate::znode::commit_marker::Deleted;
 
 /// Removes the item that was read with `stat` from the queue, without claiming it first.
 ///
 /// If several consumers try to remove the same item, only one of them succeeds.
-pub(super) async fn take_item(
+pub(crate) async fn take_item(
     store: &ItemStore,
     item_path: &ZPathBuf,
     stat: &Stat,
@@ -22,7 +22,7 @@ pub(super) async fn take_item(
     Ok(deleted.await?)
 }
 
-pub(super) fn in_doubt_error(item_path: &ZPathBuf, data: Bytes) -> Error {
+pub(crate) fn in_doubt_error(item_path: &ZPathBuf, data: Bytes) -> Error {
     Error::new(
         item_path.as_str(),
         ErrorKind::Queue(QueueError::TakeOutcomeUnknown { data }),

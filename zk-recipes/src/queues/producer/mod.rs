@@ -1,16 +1,26 @@
 //! Adding items to a queue, within its capacity.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `put` | Defines a put and its options |
+//! | `buffer` | Batches background puts |
+//! | `capacity` | Makes puts wait while the queue is full |
+
+mod buffer;
+mod capacity;
+pub(super) mod put;
 
 use std::sync::{Arc, OnceLock};
 
-use super::capacity::Capacity;
-use super::put_buffer::PutBuffer;
+use self::buffer::PutBuffer;
+use self::capacity::Capacity;
 use super::store::{ItemStore, NewItem};
 use crate::error::Error;
 use crate::operation::WriteFlag;
 
 /// The state shared by all puts of one queue instance.
 #[derive(Debug)]
-pub(super) struct Producer {
+pub(crate) struct Producer {
     pub(super) store: Arc<ItemStore>,
     pub(super) capacity: Arc<Capacity>,
     buffer: OnceLock<PutBuffer>,
