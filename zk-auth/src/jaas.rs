@@ -10,7 +10,7 @@
 //!         username="app" password="secret";
 //!     };"#,
 //! )?;
-//! assert!(matches!(file.login("Client")?, Login::DigestMd5 { user, .. } if user == "app"));
+//! std::assert_matches!(file.login("Client")?, Login::DigestMd5 { user, .. } if user == "app");
 //! # Ok::<(), zk_auth::jaas::JaasError>(())
 //! ```
 

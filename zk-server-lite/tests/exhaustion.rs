@@ -21,6 +21,7 @@ mod request;
 #[path = "common/wire.rs"]
 mod wire;
 
+use std::assert_matches;
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::process::Command;
@@ -408,8 +409,9 @@ fn abandon_sessions(address: SocketAddr, sessions: usize) {
             .for_each(|raw| raw.send_bytes(&handshake).unwrap());
         for client in &mut clients {
             let response = client.receive(WAIT_TIMEOUT);
-            assert!(
-                matches!(response, Received::Frame(_)),
+            assert_matches!(
+                response,
+                Received::Frame(_),
                 "expected a connect response, got {response:?}"
             );
         }

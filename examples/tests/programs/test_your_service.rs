@@ -1,5 +1,6 @@
 //! Fault injection tests, some of which appear in `docs/testing.md` and `docs/seeded-tests.md`.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -81,10 +82,7 @@ async fn paused_server_cancels_work() -> Result<(), Box<dyn std::error::Error>> 
     server.pause();
 
     let stopped = guard.run(std::future::pending::<()>()).await;
-    assert!(matches!(
-        stopped.unwrap_err().kind(),
-        ErrorKind::MayHaveExpired
-    ));
+    assert_matches!(stopped.unwrap_err().kind(), ErrorKind::MayHaveExpired);
     server.resume();
     Ok(())
 }
@@ -108,10 +106,7 @@ async fn partitioned_client_loses_lock() -> Result<(), Box<dyn std::error::Error
     server.pause_session(client.session_id());
 
     let stopped = guard.run(std::future::pending::<()>()).await;
-    assert!(matches!(
-        stopped.unwrap_err().kind(),
-        ErrorKind::MayHaveExpired
-    ));
+    assert_matches!(stopped.unwrap_err().kind(), ErrorKind::MayHaveExpired);
     let next = InterProcessMutex::new(&other, "/locks/report")?
         .acquire() // Waits for the partitioned session to expire.
         .await?;
@@ -359,10 +354,7 @@ async fn session_survives_an_idle_hour() -> Result<(), Box<dyn std::error::Error
     guard.verify().await?;
     server.pause();
     let stopped = guard.run(std::future::pending::<()>()).await;
-    assert!(matches!(
-        stopped.unwrap_err().kind(),
-        ErrorKind::MayHaveExpired
-    ));
+    assert_matches!(stopped.unwrap_err().kind(), ErrorKind::MayHaveExpired);
     Ok(())
 }
 
@@ -407,7 +399,7 @@ fn assert_excerpts_match(page: &str) -> usize {
 
 fn without_imports(mut code: &str) -> &str {
     while code.starts_with("use ") {
-        let (_import, rest) = code.split_once(";\n").unwrap();
+        let (_import, rest) = code.split_once(";\n").expect("the import has an end");
         code = rest.trim_start();
     }
     code

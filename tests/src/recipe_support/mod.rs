@@ -132,7 +132,7 @@ pub fn assert_times_out<T>(
 macro_rules! assert_kind {
     ($error:expr, $($pattern:tt)+) => {{
         let error = &$error;
-        assert!(matches!(error.kind(), zk_recipes::error::ErrorKind::$($pattern)+), "{error}");
+        std::assert_matches!(error.kind(), zk_recipes::error::ErrorKind::$($pattern)+, "{error}");
     }};
 }
 pub use assert_kind;

@@ -1,5 +1,7 @@
 //! Helpers for the queue tests.
 
+use std::assert_matches;
+
 use zk_client::{Client, ErrorKind};
 use zk_recipes::DistributedQueue;
 use zk_recipes::queues::{Delivery, QueueConsumer};
@@ -62,8 +64,9 @@ pub async fn wait_claims_released(client: &Client, path: &str) {
 /// Asserts that `close` has reported `items` unconfirmed items.
 #[track_caller]
 pub fn assert_unconfirmed(error: &zk_client::Error, items: usize) {
-    assert!(
-        matches!(error.kind(), ErrorKind::UnconfirmedItems { count, .. } if *count == items),
+    assert_matches!(
+        error.kind(),
+        ErrorKind::UnconfirmedItems { count, .. } if *count == items,
         "{error}"
     );
 }

@@ -1,5 +1,6 @@
 //! Tests of the blocking client.
 
+use std::assert_matches;
 use std::thread;
 use std::time::Duration;
 
@@ -98,7 +99,7 @@ fn close_wakes_blocked_threads() {
     reader.join().unwrap();
     while states.recv().unwrap() != SessionState::Closed {}
     let error = client.exists("/").send().unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::Closed), "{error}");
+    assert_matches!(error.kind(), ErrorKind::Closed, "{error}");
 }
 
 #[test]
@@ -165,10 +166,7 @@ fn timeout_reports_whether_the_request_may_have_taken_effect() {
         (read.unwrap_err(), Outcome::NotDone),
         (multi.unwrap_err().into(), Outcome::Unknown),
     ] {
-        assert!(
-            matches!(error.kind(), ErrorKind::DeadlineExceeded),
-            "{error}"
-        );
+        assert_matches!(error.kind(), ErrorKind::DeadlineExceeded, "{error}");
         assert_eq!(error.outcome(), outcome, "{error}");
     }
 }

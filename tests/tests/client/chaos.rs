@@ -3,6 +3,7 @@
 //! A second client that bypasses the proxy reads the actual server state. A failure prints its
 //! seed; replay it with `ZK_TEST_SEED=<seed>`. Set `ZK_CHAOS_ROUNDS` for a longer run.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use testkit::proxy::{Direction, Proxy, RequestFate};
@@ -72,7 +73,7 @@ fn check_pipeline(results: &[Result<Stat, Error>], applied: usize, first_version
                 );
             }
             Err(error) => {
-                assert!(matches!(error.kind(), ErrorKind::ConnectionLost), "{error}");
+                assert_matches!(error.kind(), ErrorKind::ConnectionLost, "{error}");
             }
         }
     }

@@ -1,6 +1,7 @@
 //! Tests for servers that lack an operation, close the connection on a request, or must not be
 //! given container nodes.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use testkit::options::Options;
@@ -30,7 +31,7 @@ async fn assert_caches_are_refused(
         for cache in &caches {
             let error = with_timeout(cache.wait_live()).await.unwrap_err();
             assert!(error.to_string().contains("ZooKeeper 3.6"), "{error}");
-            assert!(matches!(cache.state(), CacheState::Refused(_)));
+            assert_matches!(cache.state(), CacheState::Refused(_));
         }
         let error = PersistentWatcher::start(client, path).await.unwrap_err();
         assert_eq!(error.code(), Some(ErrorCode::UNIMPLEMENTED));

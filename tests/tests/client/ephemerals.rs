@@ -1,5 +1,7 @@
 //! Tests the limit on the size of a session's ephemeral paths.
 
+use std::assert_matches;
+
 use futures_util::future::join_all;
 use testkit::options::Options;
 use testkit::proxy::{Proxy, RequestFate};
@@ -31,10 +33,7 @@ async fn create(client: &Client, number: usize) -> Result<(), Error> {
 
 #[track_caller]
 fn assert_refused(error: &Error) {
-    assert!(
-        matches!(error.kind(), ErrorKind::TooManyEphemerals { .. }),
-        "{error}"
-    );
+    assert_matches!(error.kind(), ErrorKind::TooManyEphemerals { .. }, "{error}");
     assert!(error.to_string().contains("max_ephemeral_bytes"), "{error}");
     assert_eq!(error.outcome(), Outcome::NotDone);
 }

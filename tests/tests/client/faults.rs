@@ -2,6 +2,7 @@
 //!
 //! Each test checks what the client reports after the fault.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use testkit::options::Options;
@@ -238,8 +239,9 @@ async fn fs_c18_pipelined_writes_are_applied_without_gaps_if_connection_drops() 
                 Err(error) if error.outcome() == Outcome::NotDone => {
                     assert!(!was_applied, "round {round}: {number}: {error}");
                 }
-                Err(error) => assert!(
-                    matches!(error.kind(), ErrorKind::ConnectionLost),
+                Err(error) => assert_matches!(
+                    error.kind(),
+                    ErrorKind::ConnectionLost,
                     "round {round}: {number}: {error}"
                 ),
             }

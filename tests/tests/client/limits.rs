@@ -1,5 +1,6 @@
 //! Tests that an oversized request or reply fails without dropping the connection.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use testkit::options::Options;
@@ -116,8 +117,9 @@ async fn oversized_reply_does_not_affect_other_requests() {
         retrying_client.get_data("/many").send(),
     );
     for error in [listed.unwrap_err(), watched.unwrap_err()] {
-        assert!(
-            matches!(error.kind(), ErrorKind::ReplyTooLarge { bytes, .. } if *bytes > 2_000_000),
+        assert_matches!(
+            error.kind(),
+            ErrorKind::ReplyTooLarge { bytes, .. } if *bytes > 2_000_000,
             "{error}"
         );
     }
@@ -138,7 +140,7 @@ async fn error_mentions_jute_maxbuffer_if_large_request_causes_disconnect() {
     client.create("/a", "").await.unwrap();
     let data = vec![b'x'; 200_000];
     let error = client.set_data("/a", data.clone()).await.unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::ConnectionLost), "{error}");
+    assert_matches!(error.kind(), ErrorKind::ConnectionLost, "{error}");
     let message = error.to_string();
     assert!(
         message.contains("set_data request of 200022 bytes") && message.contains("jute.maxbuffer"),
@@ -149,11 +151,9 @@ async fn error_mentions_jute_maxbuffer_if_large_request_causes_disconnect() {
     let limited = limited.connect().await.unwrap();
     let states = limited.state_changes();
     let error = limited.set_data("/a", data).await.unwrap_err();
-    assert!(
-        matches!(
-            error.kind(),
-            ErrorKind::RequestTooLarge { limit: 100_000, .. }
-        ),
+    assert_matches!(
+        error.kind(),
+        ErrorKind::RequestTooLarge { limit: 100_000, .. },
         "{error}"
     );
     // These paths together exceed the request limit, so a recursive delete must split them across

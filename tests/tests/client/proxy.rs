@@ -2,6 +2,7 @@
 //!
 //! If a fault silently failed to trigger, every test that relies on it would pass vacuously.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use testkit::options::Options;
@@ -119,7 +120,7 @@ async fn stalled_bytes_arrive_after_proxy_is_healed() {
     assert_eq!(stalled, Received::TimedOut);
     proxy.heal();
     let received = blocking(move || connection.receive(WAIT_TIMEOUT)).await;
-    assert!(matches!(received, Received::Frame(_)), "{received:?}");
+    assert_matches!(received, Received::Frame(_));
 }
 
 #[tokio::test]

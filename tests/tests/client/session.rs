@@ -1,6 +1,7 @@
 //! Tests that the client accurately reports request outcomes and session state when the network
 //! fails, and that it keeps its credentials.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use testkit::proxy::{Direction, RequestFate};
@@ -163,7 +164,7 @@ async fn credentials_are_resent_on_every_connection_and_hidden_in_debug_output()
     assert_eq!(other.get_data("/bob").await.unwrap().data, "1");
     // Rejected credentials make the client permanently unusable.
     let error = other.add_auth("nonsense", "x").await.unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::AuthFailed), "{error}");
+    assert_matches!(error.kind(), ErrorKind::AuthFailed, "{error}");
     assert_eq!(other.state(), SessionState::AuthFailed);
     assert!(other.get_data("/").await.is_err());
 }

@@ -2,6 +2,7 @@
 //!
 //! The client's thread has its own clock, so these run in real time and wait for conditions.
 
+use std::assert_matches;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
@@ -104,8 +105,9 @@ fn second_mutex_on_the_same_thread_fails_instead_of_hanging() {
     let (_server, client) = start();
     let _guard = new_mutex(&client).acquire().unwrap();
     let error = new_mutex(&client).acquire().unwrap_err();
-    assert!(
-        matches!(error.kind(), ErrorKind::Lock(LockError::WouldDeadlock)),
+    assert_matches!(
+        error.kind(),
+        ErrorKind::Lock(LockError::WouldDeadlock),
         "{error}"
     );
     assert!(error.to_string().contains("use the same mutex"), "{error}");
@@ -222,8 +224,9 @@ fn next_leader_waits_for_the_guards_of_the_last() {
         .unwrap_err();
     assert!(error.is_timed_out(), "{error}");
     let error = first.leadership().unwrap_err();
-    assert!(
-        matches!(error.kind(), ErrorKind::Lock(LockError::WouldDeadlock)),
+    assert_matches!(
+        error.kind(),
+        ErrorKind::Lock(LockError::WouldDeadlock),
         "{error}"
     );
     let token = term.fencing_token();

@@ -47,7 +47,7 @@ pub fn encode_txn(
 ///
 /// let entry = entry.freeze();
 /// let (_, txn, _) = decode_txn(&entry)?;
-/// assert!(matches!(txn, Txn::Delete(delete) if delete.path == "/config".into()));
+/// std::assert_matches!(txn, Txn::Delete(delete) if delete.path == "/config".into());
 /// # Ok::<(), zk_proto::DecodeError>(())
 /// ```
 ///

@@ -1,5 +1,6 @@
 //! The SDK and `zk` as Kerberos clients.
 
+use std::assert_matches;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -102,7 +103,7 @@ async fn rejected_credentials_are_terminal(kdc: &Kdc, addr: SocketAddr) {
         kdc.admin(&["modprinc", &format!("{preauth}requires_preauth"), "rekeyed"]);
         let error = builder(addr, keytab(kdc, principal)).connect().await;
         let error = error.unwrap_err();
-        assert!(matches!(error.kind(), ErrorKind::AuthFailed), "{error}");
+        assert_matches!(error.kind(), ErrorKind::AuthFailed, "{error}");
         assert_contains(&error.to_string(), &["the keytab has its current key"]);
     }
 
@@ -122,14 +123,14 @@ async fn wrong_names_are_explained(kdc: &Kdc, addr: SocketAddr) {
 
     let sasl = SaslConfig::kerberos_keytab("alicia", kdc.keytab("alice"));
     let error = builder(addr, sasl).connect().await.unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::AuthFailed), "{error}");
+    assert_matches!(error.kind(), ErrorKind::AuthFailed, "{error}");
     assert_contains(&error.to_string(), &["alice.keytab has no key for alicia"]);
 
     // The KDC issues this ticket, but the server cannot decrypt it.
     let mut sasl = keytab(kdc, "alice");
     sasl.server_principal = Some("bob/host1".to_owned());
     let error = builder(addr, sasl).connect().await.unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::AuthFailed), "{error}");
+    assert_matches!(error.kind(), ErrorKind::AuthFailed, "{error}");
 }
 
 async fn mutex_is_held_through_reconnects(kdc: &Kdc, addr: SocketAddr) {
@@ -227,7 +228,7 @@ fn failed_renewal_is_retried_after_outage_but_terminal_after_key_change() {
             .connect()
             .await
             .unwrap_err();
-        assert!(matches!(error.kind(), ErrorKind::AuthFailed), "{error}");
+        assert_matches!(error.kind(), ErrorKind::AuthFailed, "{error}");
     });
 }
 

@@ -1,5 +1,6 @@
 //! Kerberos on the client port of `zk-server`.
 
+use std::assert_matches;
 use std::fs::File;
 
 use testkit::apache::Distribution;
@@ -90,7 +91,7 @@ fn password_login_is_rejected_and_logged() {
         let server = start(kdc, "server", &zk_server(), &enforcing_options(kdc));
         let client = builder(server.addr(), SaslConfig::digest_md5("alice", "secret"));
         let error = client.connect().await.unwrap_err();
-        assert!(matches!(error.kind(), ErrorKind::AuthFailed), "{error}");
+        assert_matches!(error.kind(), ErrorKind::AuthFailed, "{error}");
         assert_contains(&server.log(), &["the peer uses DIGEST-MD5"]);
     });
 }

@@ -403,6 +403,7 @@ impl<T> fmt::Debug for SnapshotIter<'_, T> {
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use std::assert_matches;
     use std::collections::BTreeMap;
 
     use zk_client::Stat;
@@ -481,8 +482,6 @@ pub(crate) mod tests {
         snapshot.remove("050000");
         let unshared = |chunk: &&Chunk<_>| Arc::strong_count(&chunk.entries) == 1;
         assert_eq!(snapshot.chunks.iter().filter(unshared).count(), 1);
-        assert!(
-            matches!(&before.diff(&snapshot)[..], [Delta::Removed(old)] if old.value == 50_000)
-        );
+        assert_matches!(&before.diff(&snapshot)[..], [Delta::Removed(old)] if old.value == 50_000);
     }
 }

@@ -167,7 +167,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ServiceCache<T> {
     ///     Some(connect_lazily(format!("http://{}", instance.authority()?)))
     /// });
     /// let change = endpoints.next().await.ok_or("closed")??;
-    /// assert!(matches!(change, Change::Insert(key, _) if key == "i-1"));
+    /// std::assert_matches!(change, Change::Insert(key, _) if key == "i-1");
     /// # Ok(()) }
     /// ```
     pub fn discover<S: Send + 'static>(

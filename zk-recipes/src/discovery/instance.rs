@@ -398,6 +398,8 @@ pub(super) fn serialize<T: Serialize>(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use serde_json::json;
 
     use super::*;
@@ -531,7 +533,7 @@ mod tests {
             ),
         ] {
             let error = parse::<u8>(data).unwrap_err();
-            assert!(matches!(error.kind(), ErrorKind::Deserialize(_)));
+            assert_matches!(error.kind(), ErrorKind::Deserialize(_));
             let text = error.to_string();
             assert!(text.starts_with("/services/web/i-7: "), "{text}");
             assert!(text.contains(reason), "{text}");

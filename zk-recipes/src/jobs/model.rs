@@ -3,6 +3,7 @@
 //! The checks use only what happened, and not the stored status, except where that must explain why
 //! an accepted command has had no effect.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -101,7 +102,7 @@ impl Model {
             Ok(count) => count,
             Err(JobError::NotPaused) => return assert!(!self.is_paused),
             Err(JobError::NotStarted) => return assert!(self.stored.status.is_none()),
-            Err(error) => return assert!(matches!(error, JobError::Backlog { periods: 2.. })),
+            Err(error) => return assert_matches!(error, JobError::Backlog { periods: 2.. }),
         };
         let due = self.due();
         match kind {

@@ -3,6 +3,7 @@
 //! Like an Apache ZooKeeper learner, each simulated server keeps its pending requests in a single
 //! queue. It expects each reply to match the request at the front of the queue.
 
+use std::assert_matches;
 use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
@@ -190,7 +191,7 @@ impl World {
     }
 
     pub(crate) fn on_touched(&mut self, index: usize, touched: &[TouchedSession]) {
-        assert!(matches!(self.role(index), Role::Leading(_)));
+        assert_matches!(self.role(index), Role::Leading(_));
         for session in touched {
             assert!(
                 (1..=self.servers.len() as i64).contains(&session.id.0),

@@ -1,6 +1,8 @@
 //! Tests of the learner's protocol rules. The learner is member 2, and the test acts as the leader
 //! (member 3).
 
+use std::assert_matches;
+
 use bytes::Bytes;
 use zk_proto::Zxid;
 use zk_proto::quorum::{LearnerInfo, PeerState, QuorumMessage};
@@ -26,13 +28,13 @@ pub(crate) fn follower(leader_extension: Bytes) -> Harness {
     harness.recv(QuorumMessage::Diff(zxid(1, 3)));
     harness.recv(QuorumMessage::NewLeader(zxid(2, 0), Bytes::new()));
     harness.recv(QuorumMessage::UpToDate);
-    assert!(matches!(
+    assert_matches!(
         harness.member.role(),
         Role::Following {
             epoch: Epoch(2),
             ..
         }
-    ));
+    );
     harness
 }
 
@@ -319,7 +321,7 @@ fn h5_learner_follows_after_trunc_to_start_of_epoch() {
     harness.recv(QuorumMessage::Trunc(zxid(3, 0)));
     harness.recv(QuorumMessage::NewLeader(zxid(4, 0), "".into()));
     harness.recv(QuorumMessage::UpToDate);
-    assert!(matches!(harness.member.role(), Role::Following { .. }));
+    assert_matches!(harness.member.role(), Role::Following { .. });
 }
 
 #[test]

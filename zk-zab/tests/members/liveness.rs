@@ -2,6 +2,7 @@
 //!
 //! `initLimit` is 20 seconds and `syncLimit` is 10.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -264,10 +265,7 @@ fn b11_w5_leader_with_hung_disk_steps_down_and_stays_silent() {
         }
     });
     assert_eq!(closed, Some(11));
-    assert!(matches!(
-        harness.end_reason,
-        Some(EndReason::DiskStalled { .. })
-    ));
+    assert_matches!(harness.end_reason, Some(EndReason::DiskStalled { .. }));
     harness.notifications.clear();
     harness.notify(1, PeerState::Looking, 1, 1);
     harness.run_ms(60_000);
@@ -310,10 +308,10 @@ fn p11_leader_steps_down_if_no_quorum_connects() {
     harness.run_ms(900);
     assert_eq!(harness.end_reason, None);
     harness.run_ms(300);
-    assert!(matches!(
+    assert_matches!(
         harness.end_reason,
         Some(EndReason::NoQuorumConnected { .. })
-    ));
+    );
 }
 
 #[test]
@@ -390,7 +388,7 @@ fn sync_follower(harness: &mut Harness, conn_id: QuorumConnId, epoch: u32) {
     harness.ack_epoch(conn_id, zxid(1, 3), Some(1));
     harness.ack(conn_id, epoch, 0);
     harness.advance_ms(0);
-    assert!(matches!(harness.member.role(), Role::Leading(_)));
+    assert_matches!(harness.member.role(), Role::Leading(_));
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Tests of client request handling during normal operation and across leader changes.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use zk_zab::{Epoch, Role, Timeouts};
@@ -27,7 +28,7 @@ fn q3_deposed_leader_does_not_complete_sync() {
     // The old leader has not yet processed its timers or noticed that its learners left.
     world.servers[old].is_paused = false;
     world.submit_sync(old);
-    assert!(matches!(world.role(old), Role::Leading(Epoch(1))));
+    assert_matches!(world.role(old), Role::Leading(Epoch(1)));
     assert!(!world.servers[old].clients.is_idle());
     // After the old leader rejoins as a follower, a sync must make the new leader's write visible.
     world.run_until(|world| {
@@ -76,7 +77,7 @@ fn q4_q5_leader_revalidates_sessions_and_is_notified_of_session_activity() {
     for server in &world.servers {
         assert!(server.clients.is_idle());
     }
-    assert!(matches!(world.role(leader), Role::Leading(_)));
+    assert_matches!(world.role(leader), Role::Leading(_));
 }
 
 #[test]

@@ -3,6 +3,7 @@
 //! The files in `tests/transcripts` also serve as documentation. To regenerate them, run the tests
 //! with `ZAB_TRANSCRIPTS=write` and review the diff.
 
+use std::assert_matches;
 use std::path::Path;
 
 use zk_zab::{Epoch, Role};
@@ -187,13 +188,13 @@ fn observer_joins_and_forwards_a_write_to_the_leader() {
     world.heading("A client of the observer writes.");
     world.submit_write(3);
     world.settle();
-    assert!(matches!(
+    assert_matches!(
         world.role(3),
         Role::Following {
             epoch: Epoch(1),
             ..
         }
-    ));
+    );
     world.assert_transcript("observer");
 }
 

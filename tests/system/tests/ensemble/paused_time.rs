@@ -1,5 +1,6 @@
 //! Tests that an ensemble on paused time has one clock, and refuses to mix it with another.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use testkit::wait::with_timeout;
@@ -99,8 +100,9 @@ async fn settings_that_need_real_time_are_refused() {
         ),
     ] {
         let error = builder.start().await.unwrap_err();
-        assert!(
-            matches!(error, StartError::NeedsRealTime { setting } if setting == expected),
+        assert_matches!(
+            error,
+            StartError::NeedsRealTime { setting } if setting == expected,
             "{error}"
         );
     }

@@ -1,5 +1,6 @@
 //! Tests of dynamic reconfiguration with server processes, the test kit and the simulator.
 
+use std::assert_matches;
 use std::fs;
 #[cfg(unix)]
 use std::os::unix::fs::PermissionsExt as _;
@@ -182,10 +183,7 @@ async fn client_follows_configuration_and_keeps_its_lock_while_every_member_is_r
 #[tokio::test(start_paused = true)]
 async fn test_ensemble_adds_observer_and_rejects_invalid_changes() {
     let mut fixed = start_ensemble(1).await;
-    assert!(matches!(
-        fixed.add_member().await,
-        Err(MembershipError::Disabled)
-    ));
+    assert_matches!(fixed.add_member().await, Err(MembershipError::Disabled));
 
     let builder = ensemble_builder().reconfig_enabled();
     let mut ensemble = builder.start().await.unwrap();
@@ -203,12 +201,9 @@ async fn test_ensemble_adds_observer_and_rejects_invalid_changes() {
     // The leader has noticed the loss by the time it commits a later write.
     client.set_data("/", "").await.unwrap();
     let result = with_timeout(ensemble.remove_member((leader + 2) % 3)).await;
-    assert!(
-        matches!(
-            result,
-            Err(MembershipError::Rejected(ReconfigError::NoQuorum))
-        ),
-        "{result:?}"
+    assert_matches!(
+        result,
+        Err(MembershipError::Rejected(ReconfigError::NoQuorum))
     );
 }
 

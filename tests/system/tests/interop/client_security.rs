@@ -1,6 +1,7 @@
 //! TLS and DIGEST-MD5 on the client port: our client on Apache ZooKeeper, and the Java shell,
 //! Curator and kazoo on both servers.
 
+use std::assert_matches;
 use std::fs;
 use std::io::Write as _;
 use std::path::Path;
@@ -108,10 +109,7 @@ async fn our_client_logs_in_to_apache_on_every_connection_or_fails() {
         ("no credentials", with_timeout(anonymous).await),
     ] {
         let error = result.expect_err(case);
-        assert!(
-            matches!(error.kind(), ErrorKind::AuthFailed),
-            "{case}: {error}"
-        );
+        assert_matches!(error.kind(), ErrorKind::AuthFailed, "{case}: {error}");
         assert!(!format!("{error} {error:?}").contains(SECRET), "{error:?}");
     }
 }

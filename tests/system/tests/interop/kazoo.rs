@@ -4,6 +4,7 @@
 //! `Lock`. It must also pass on Apache ZooKeeper. Set `ZK_TEST_PYTHON` to an interpreter that has
 //! kazoo installed (default: `python3`).
 
+use std::assert_matches;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -205,10 +206,7 @@ input(); lock.release()";
     lock.expect_line("holds").await;
     client.sync("/lock").await.unwrap();
     let error = with_timeout(mutex.acquire()).await.unwrap_err();
-    assert!(
-        matches!(error.kind(), ErrorKind::RecipeConflict { .. }),
-        "{error}"
-    );
+    assert_matches!(error.kind(), ErrorKind::RecipeConflict { .. }, "{error}");
     assert_times_out(kazoo_compatible.try_acquire()).await;
     let (_, acquired) = tokio::join!(lock.resume(), with_timeout(kazoo_compatible.acquire()));
     acquired.unwrap().release().await.unwrap();

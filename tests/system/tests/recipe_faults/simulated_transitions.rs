@@ -1,5 +1,6 @@
 //! Streams and waiters must report a transition even if a later one undoes it.
 
+use std::assert_matches;
 use std::fmt::Debug;
 use std::pin::pin;
 
@@ -139,8 +140,8 @@ async fn election_streams_report_a_term_that_has_already_ended() {
         sleep(TICK).await;
     }
     let states = drain(&mut states).await;
-    assert!(matches!(states[0], LeaderState::Leading(_)), "{states:?}");
-    assert!(matches!(drain_ok(&mut leaders).await[..], [Some(_), None]));
+    assert_matches!(states[0], LeaderState::Leading(_), "{states:?}");
+    assert_matches!(drain_ok(&mut leaders).await[..], [Some(_), None]);
 }
 
 #[tokio::test(start_paused = true)]

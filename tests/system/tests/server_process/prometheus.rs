@@ -1,5 +1,6 @@
 //! Tests of the server's Prometheus metrics and of the alert rules in `deploy/prometheus`.
 
+use std::assert_matches;
 use std::io::Write as _;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -173,7 +174,7 @@ async fn prometheus_scrapes_through_leader_kill_and_quorum_loss() {
     )
     .await;
     // Status 3 reports naming conventions, which Apache ZooKeeper's names do not follow.
-    assert!(matches!(check.status.code(), Some(0 | 3)), "{check:?}");
+    assert_matches!(check.status.code(), Some(0 | 3), "{check:?}");
 
     let is_healthy = "sum(up) == 3 and max(synced_followers) == 2 and max(commit_count) >= 10";
     prometheus.wait_for(is_healthy).await;

@@ -1,5 +1,6 @@
 //! Tests that no tasks or sessions leak when a client is closed or dropped, or a call is canceled.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use testkit::cancel::{drop_at, drop_points};
@@ -34,7 +35,7 @@ async fn fs_c16_close_cleans_up_session_watches_and_tasks() {
     assert!(children(&server, "/").await.is_empty());
     assert_eq!(watch.await.kind, EventKind::Closed);
     let error = client.exists("/").await.unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::Closed), "{error}");
+    assert_matches!(error.kind(), ErrorKind::Closed, "{error}");
     assert_eq!(error.outcome(), Outcome::NotDone);
     assert_eq!(client.state(), SessionState::Closed);
     // `close` is idempotent, and the tasks exit even though a handle still exists.

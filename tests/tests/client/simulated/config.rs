@@ -1,5 +1,6 @@
 //! Tests of `ClientConfig`: environment variables, serialization and secrets.
 
+use std::assert_matches;
 use std::io;
 use std::time::Duration;
 
@@ -128,10 +129,7 @@ async fn settings_reach_the_client() {
     assert_eq!(client.session_timeout(), Duration::from_secs(7));
     assert_eq!(proxy.request_count(OpCode::AUTH), 1);
     let error = client.create("/a", vec![0; 1000]).await.unwrap_err();
-    assert!(matches!(
-        error.kind(),
-        ErrorKind::RequestTooLarge { limit: 1000, .. }
-    ));
+    assert_matches!(error.kind(), ErrorKind::RequestTooLarge { limit: 1000, .. });
 }
 
 #[tokio::test]

@@ -1,6 +1,7 @@
 //! Tests of connections: disconnects at every byte offset, missing or malformed replies, reconnect
 //! backoff and custom streams.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use testkit::proxy::{Direction, Proxy};
@@ -21,7 +22,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 
 #[track_caller]
 fn assert_connection_lost(error: &Error) {
-    assert!(matches!(error.kind(), ErrorKind::ConnectionLost), "{error}");
+    assert_matches!(error.kind(), ErrorKind::ConnectionLost, "{error}");
     assert_eq!(error.outcome(), Outcome::Unknown);
 }
 
@@ -126,7 +127,7 @@ async fn fs_c15_connect_fails_when_credentials_are_rejected() {
     for _ in 0..20 {
         let builder = builder(&proxy).auth("nonsense", "a:b");
         let error = builder.connect().await.unwrap_err();
-        assert!(matches!(error.kind(), ErrorKind::AuthFailed), "{error}");
+        assert_matches!(error.kind(), ErrorKind::AuthFailed, "{error}");
     }
 }
 

@@ -1,5 +1,6 @@
 //! Tests of guaranteed, background, idempotent and recursive deletes.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -47,8 +48,9 @@ async fn guaranteed_recursive_delete_survives_connection_loss() {
     let mut errors = client.background_errors();
     let delete = view.delete("/t").version(7).with_children();
     let error = delete.guaranteed().await.unwrap_err();
-    assert!(
-        matches!(error.kind(), zk_client::ErrorKind::ConnectionLost),
+    assert_matches!(
+        error.kind(),
+        zk_client::ErrorKind::ConnectionLost,
         "{error}"
     );
     let message = with_timeout(errors.next()).await.unwrap().to_string();

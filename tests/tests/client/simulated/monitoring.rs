@@ -1,5 +1,6 @@
 //! Tests of the health snapshot, metrics, spans and logs through a session's life.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use testkit::log::{Level, LogCapture};
@@ -109,10 +110,7 @@ async fn fs_c15_request_logs_do_not_contain_secrets() {
     client.create("/followed", "node-content").await.unwrap();
     lose_reply(&proxy, OpCode::SET_DATA);
     let result = client.set_data("/followed", "other-content").await;
-    assert!(matches!(
-        result.unwrap_err().kind(),
-        ErrorKind::ConnectionLost
-    ));
+    assert_matches!(result.unwrap_err().kind(), ErrorKind::ConnectionLost);
     client.get_data("/followed").await.unwrap();
     let session = format!("session_id={:?}", client.session_id());
     // Start a background delete that never succeeds.

@@ -1,5 +1,6 @@
 //! Tests that run the embedded server and its clients with tokio's clock paused.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use tests::recipe_fixture::wait_state;
@@ -96,7 +97,7 @@ async fn client_reconnects_to_restarted_server() {
     drop(server);
     let started = Instant::now();
     let error = client.get_data("/a").await.unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::Unreachable(_)), "{error}");
+    assert_matches!(error.kind(), ErrorKind::Unreachable(_), "{error}");
     assert!(
         started.elapsed() >= TIMEOUT,
         "the client should wait for a server before failing"

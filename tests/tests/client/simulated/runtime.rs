@@ -4,6 +4,7 @@
 //! On shutdown, the client sends all submitted requests, closes the session, and notifies every
 //! waiter. If the runtime stalls, calls wait for it.
 
+use std::assert_matches;
 use std::io;
 use std::pin::Pin;
 use std::pin::pin;
@@ -70,7 +71,7 @@ fn runtimes() -> [Runtime; 2] {
 
 #[track_caller]
 fn assert_closed(error: &Error) {
-    assert!(matches!(error.kind(), ErrorKind::Closed), "{error}");
+    assert_matches!(error.kind(), ErrorKind::Closed, "{error}");
 }
 
 #[test]

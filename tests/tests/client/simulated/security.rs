@@ -1,5 +1,6 @@
 //! TLS, SASL and mandatory authentication between the SDK and the embedded server.
 
+use std::assert_matches;
 use std::io::Write as _;
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
@@ -175,7 +176,7 @@ async fn rejected_or_missing_credentials_terminate_the_client() {
             .await
             .unwrap_err();
         let text = format!("{error} {error:?}");
-        assert!(matches!(error.kind(), ErrorKind::AuthFailed), "{text}");
+        assert_matches!(error.kind(), ErrorKind::AuthFailed, "{text}");
         assert!(text.contains("check the user name and password") && !text.contains("hunter2"));
         assert!(text.contains("fips-mode=false"), "{text}");
     }
@@ -199,10 +200,10 @@ async fn client_with_sasl_never_continues_anonymously() {
     });
     let server = lenient.start().await.unwrap();
     let client = as_user(&server, "app", "wrong").connector(server.connector());
-    assert!(matches!(
+    assert_matches!(
         client.connect().await.unwrap_err().kind(),
         ErrorKind::AuthFailed
-    ));
+    );
 }
 
 #[tokio::test]

@@ -1,5 +1,6 @@
 //! Tests of session state through expiry, read-only mode and process pauses.
 
+use std::assert_matches;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(3);
 #[track_caller]
 fn assert_expired(result: Result<impl std::fmt::Debug, zk_client::Error>) {
     let error = result.unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::SessionExpired), "{error}");
+    assert_matches!(error.kind(), ErrorKind::SessionExpired, "{error}");
     assert_eq!(error.outcome(), Outcome::NotDone);
     assert!(!error.is_transient());
 }
@@ -87,7 +88,7 @@ async fn fs_c6_expiry_policy_determines_whether_new_session_starts() {
     server.kill_session(&client).await;
     wait_state(&client, |state| *state == SessionState::Lost { session }).await;
     let error = client.exists("/").await.unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::SessionExpired), "{error}");
+    assert_matches!(error.kind(), ErrorKind::SessionExpired, "{error}");
     client.close().await.unwrap();
 }
 
@@ -181,7 +182,7 @@ async fn fs_k3_session_is_reported_lost_immediately_after_long_pause() {
     // The read can succeed only if its reply was received before the pause. A reply that arrived
     // during the pause must be discarded.
     if let Err(error) = read.await.unwrap() {
-        assert!(matches!(error.kind(), ErrorKind::SessionExpired), "{error}");
+        assert_matches!(error.kind(), ErrorKind::SessionExpired, "{error}");
     }
     // The next request succeeds in a new session. The state stream reports the loss of the old
     // session before the new connection.

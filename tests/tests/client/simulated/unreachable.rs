@@ -6,6 +6,7 @@
 //! Tests that depend on the OS (refused connections, unresolvable names, dropped packets) use real
 //! sockets. The other tests use paused time.
 
+use std::assert_matches;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -137,10 +138,7 @@ async fn connection_timeout_defaults_to_15_seconds() {
     let start = Instant::now();
     let bounded = Retry::new(RetryForever::new(second)).deadline(DEFAULT_TIMEOUT * 2);
     let error = client.with_retry(bounded).exists("/").await.unwrap_err();
-    assert!(
-        matches!(error.kind(), ErrorKind::DeadlineExceeded),
-        "{error}"
-    );
+    assert_matches!(error.kind(), ErrorKind::DeadlineExceeded, "{error}");
     assert_eq!(start.elapsed(), DEFAULT_TIMEOUT * 2);
 }
 
@@ -195,7 +193,7 @@ async fn fs_c6_request_keeps_waiting_for_connection_after_session_expiry() {
     let start = Instant::now();
     let error = client.exists("/").await.unwrap_err();
     assert_eq!(start.elapsed(), DEFAULT_TIMEOUT);
-    assert!(matches!(client.state(), SessionState::Lost { .. }));
+    assert_matches!(client.state(), SessionState::Lost { .. });
     assert!(
         unreachable_reason(&error).contains("the server closed the connection"),
         "{error}"

@@ -1,5 +1,7 @@
 //! Tests for `CuratorCache` contents and change events.
 
+use std::assert_matches;
+
 use testkit::wait::with_timeout;
 use tests::cache_checker::{ChangeReplayer, server_nodes, snapshot_nodes};
 use tests::recipe_fixture::LONG_SESSION;
@@ -110,7 +112,7 @@ async fn unreadable_nodes_are_omitted() {
     let denied = CuratorCache::start(&client, &secret).unwrap();
     let error = fails(denied.wait_live()).await;
     assert_eq!(error.code(), Some(ErrorCode::NO_AUTH), "{error}");
-    assert!(matches!(denied.state(), CacheState::Refused(_)));
+    assert_matches!(denied.state(), CacheState::Refused(_));
     assert!(with_timeout(denied.sync()).await.is_err());
     ok(writer.set_acl(&secret, vec![Acl::open_unsafe()])).await;
     let mut reader = ChangeReplayer::new(denied.changes());
@@ -234,7 +236,7 @@ async fn curator_476_cache_stops_when_it_or_its_client_is_closed() {
     drop(cache);
     assert!(clone.state().is_live());
     ok(clone.close()).await;
-    assert!(matches!(clone.state(), CacheState::Closed));
+    assert_matches!(clone.state(), CacheState::Closed);
     assert!(clone.wait_live().await.unwrap_err().is_closed());
     assert!(clone.sync().await.unwrap_err().is_closed());
     clone.close().await.unwrap();
@@ -254,7 +256,7 @@ async fn curator_476_cache_stops_when_it_or_its_client_is_closed() {
     };
     assert!(last.is_closed(), "{last}");
     assert!(with_timeout(changes.next()).await.is_none());
-    assert!(matches!(cache.state(), CacheState::Closed));
+    assert_matches!(cache.state(), CacheState::Closed);
     assert!(fails(cache.sync()).await.is_closed());
     assert_eq!(cache.get(&fixture.path).unwrap().data(), b"on");
     writer.delete(&fixture.path).await.unwrap();

@@ -2,6 +2,7 @@
 //!
 //! Behavior shared with locks is tested in `wait_queue` and `exclusive`.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use testkit::proxy::Direction;
@@ -63,7 +64,7 @@ async fn leadership_is_held_until_latch_is_closed_and_guards_are_released() {
     assert_eq!(changes.next().await, Some(LeaderState::Leading(token)));
     first.close().await.unwrap();
     let lost = changes.next().await;
-    assert!(matches!(lost, Some(LeaderState::Lost { .. })), "{lost:?}");
+    assert_matches!(lost, Some(LeaderState::Lost { .. }));
     assert_eq!(changes.next().await, Some(LeaderState::Closed));
     assert_eq!(changes.next().await, None);
     // Closing cancels the work under the remaining guard, but the successor waits for that guard.

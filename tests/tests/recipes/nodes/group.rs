@@ -1,6 +1,7 @@
 //! Tests for `Group` and `GroupMember`: each join and leave is reported exactly once, even if the
 //! observer loses its connection or session.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use testkit::wait::with_timeout;
@@ -253,8 +254,8 @@ async fn fs_r15_group_rereads_only_the_member_that_changed() {
 async fn invalid_member_ids_are_rejected() {
     let (fixture, client) = setup("group-ids").await;
     let join = |id| GroupMember::join(&client, &fixture.path, id, "").unwrap_err();
-    assert!(matches!(join("a/b").kind(), ErrorKind::BadName(_)));
-    assert!(matches!(join("").kind(), ErrorKind::BadPath(_)));
+    assert_matches!(join("a/b").kind(), ErrorKind::BadName(_));
+    assert_matches!(join("").kind(), ErrorKind::BadPath(_));
 }
 
 #[tokio::test]

@@ -263,6 +263,8 @@ pub(crate) fn check_connect_response(frame: &[u8]) -> BenchResult<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -281,6 +283,6 @@ mod tests {
     #[test]
     fn parsing_a_truncated_reply_fails_without_panicking() {
         let mut cursor = Cursor::new(&[0, 0, 0, 9, 1]);
-        assert!(matches!(cursor.buffer(), Err(BenchError::Validation(_))));
+        assert_matches!(cursor.buffer(), Err(BenchError::Validation(_)));
     }
 }

@@ -1,5 +1,7 @@
 //! Tests for servers that lack an operation.
 
+use std::assert_matches;
+
 use super::*;
 use crate::core::Capabilities;
 
@@ -22,13 +24,13 @@ fn complete(script: &mut Script, op: OpCode, code: ErrorCode) {
 
 #[track_caller]
 fn assert_unimplemented(script: &Script, caller: u32) {
-    assert!(matches!(
+    assert_matches!(
         script.failure(caller),
         (
             ErrorKind::Server(ErrorCode::UNIMPLEMENTED),
             Outcome::NotDone
         )
-    ));
+    );
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Tests for closing or dropping the client.
 
+use std::assert_matches;
+
 use super::*;
 
 #[test]
@@ -9,17 +11,14 @@ fn fs_c16_close_request_is_sent_after_earlier_requests() {
     script.input(Input::Close);
     let after = script.submit(OpCode::EXISTS, "/b", None);
     assert_eq!(script.ops(), [OpCode::EXISTS, OpCode::CLOSE_SESSION]);
-    assert!(matches!(
-        script.failure(after),
-        (ErrorKind::Closed, Outcome::NotDone)
-    ));
+    assert_matches!(script.failure(after), (ErrorKind::Closed, Outcome::NotDone));
     script.receive(&reply(1, 9, ErrorCode::OK));
     assert!(script.result(before).unwrap().is_ok());
     script.receive(&reply(2, 10, ErrorCode::OK));
-    assert!(matches!(
+    assert_matches!(
         script.log.last(),
         Some(Output::Terminated { confirmed: true })
-    ));
+    );
     assert_eq!(script.states(), [SessionState::Closed]);
 }
 
@@ -79,7 +78,7 @@ fn fs_c17_close_is_resent_if_read_only_server_replies() {
         }
     }
     let last = script.log.last();
-    assert!(matches!(last, Some(Output::Terminated { confirmed: true })));
+    assert_matches!(last, Some(Output::Terminated { confirmed: true }));
 }
 
 #[test]
@@ -108,10 +107,10 @@ fn fs_c16_client_can_be_closed_in_every_connection_phase() {
     let mut script = Script::connected(config(1));
     script.input(Input::Close);
     script.advance(T / 3);
-    assert!(matches!(
+    assert_matches!(
         script.log.last(),
         Some(Output::Terminated { confirmed: false })
-    ));
+    );
     // The connection drops before the reply. The next handshake shows whether the server received
     // the close request.
     let mut script = Script::connected(config(1));
@@ -119,10 +118,10 @@ fn fs_c16_client_can_be_closed_in_every_connection_phase() {
     script.disconnect();
     script.start_handshake();
     script.receive(&connect_response(SessionId(0), 0, false));
-    assert!(matches!(
+    assert_matches!(
         script.log.last(),
         Some(Output::Terminated { confirmed: true })
-    ));
+    );
     let mut script = Script::connected(config(1));
     script.input(Input::Close);
     script.disconnect();
@@ -138,10 +137,10 @@ fn fs_c16_client_can_be_closed_in_every_connection_phase() {
     // Without a session, the close completes immediately.
     let mut script = Script::new(config(1));
     script.input(Input::Close);
-    assert!(matches!(
+    assert_matches!(
         script.log.last(),
         Some(Output::Terminated { confirmed: true })
-    ));
+    );
 }
 
 #[test]
@@ -157,12 +156,12 @@ fn fs_c16_disconnected_client_briefly_reconnects_to_close_session() {
     script.disconnect();
     script.input(Input::Close);
     script.advance(script.core.keepalive.close_timeout_ms());
-    assert!(matches!(
+    assert_matches!(
         script.log.last(),
         Some(Output::Terminated { confirmed: false })
-    ));
+    );
     // Without a session, the client terminates immediately.
     let mut script = Script::new(config(1));
     script.input(Input::Close);
-    assert!(matches!(script.log.last(), Some(Output::Terminated { .. })));
+    assert_matches!(script.log.last(), Some(Output::Terminated { .. }));
 }

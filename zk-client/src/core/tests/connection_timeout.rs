@@ -1,5 +1,7 @@
 //! Tests for the connection timeout, including its error message and its effect on write ordering.
 
+use std::assert_matches;
+
 use super::*;
 
 fn expect_unreachable(script: &Script, caller: u32) -> String {
@@ -49,10 +51,10 @@ fn fs_c13_requests_time_out_if_client_never_connects() {
         1
     );
     let error_after_loss = |script: &Script| script.core.error_after_loss(OpCode::CREATE2, None);
-    assert!(matches!(
+    assert_matches!(
         error_after_loss(&script).unwrap().kind(),
         ErrorKind::Unreachable(_)
-    ));
+    );
     script.log.clear();
     // The next request gets a full timeout again.
     script.now += 5_000;
@@ -63,10 +65,10 @@ fn fs_c13_requests_time_out_if_client_never_connects() {
     assert!(script.result(later).is_none());
     script.attach(SESSION);
     assert_eq!(script.ops(), [OpCode::EXISTS]);
-    assert!(matches!(
+    assert_matches!(
         error_after_loss(&script).unwrap().kind(),
         ErrorKind::ConnectionLost
-    ));
+    );
     // The timeout no longer applies once the request is sent.
     for _ in 0..20 {
         script.advance(T / 3);

@@ -1,5 +1,7 @@
 //! Tests for resending credentials and for authentication failures.
 
+use std::assert_matches;
+
 use super::*;
 
 #[test]
@@ -26,14 +28,14 @@ fn fs_c15_auth_failure_terminates_client() {
     script.receive(&reply(-4, 0, ErrorCode::OK));
     let waiting = script.submit(OpCode::EXISTS, "/a", None);
     script.receive(&reply(-4, 0, ErrorCode::AUTH_FAILED));
-    assert!(matches!(
+    assert_matches!(
         script.failure(50),
         (ErrorKind::AuthFailed, Outcome::NotDone)
-    ));
-    assert!(matches!(
+    );
+    assert_matches!(
         script.failure(waiting),
         (ErrorKind::AuthFailed, Outcome::Unknown)
-    ));
+    );
     let error = script.result(waiting).unwrap().as_ref().unwrap_err();
     assert!(error.to_string().contains("\"sasl\""), "{error}");
     assert_eq!(script.states().last(), Some(&SessionState::AuthFailed));

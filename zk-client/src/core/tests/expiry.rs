@@ -1,5 +1,7 @@
 //! Tests for session expiry, whether reported by a server or detected locally.
 
+use std::assert_matches;
+
 use super::*;
 
 #[test]
@@ -17,10 +19,10 @@ fn fs_c6_client_ends_watches_and_starts_new_session_when_server_reports_expiry()
     let pinned = script.submit_pinned(SESSION, OpCode::CREATE2, "/b");
     script.start_handshake();
     script.receive(&connect_response(SessionId(0), 0, false));
-    assert!(matches!(
+    assert_matches!(
         script.failure(pinned),
         (ErrorKind::SessionExpired, Outcome::NotDone)
-    ));
+    );
     assert!(
         script.result(unsent).is_none(),
         "an unpinned request should wait for the next session"
@@ -38,10 +40,10 @@ fn fs_c6_client_ends_watches_and_starts_new_session_when_server_reports_expiry()
     assert_eq!(script.states(), [connected(SessionId(8))]);
     assert_eq!(script.events(), []);
     let late = script.submit_pinned(SESSION, OpCode::CREATE2, "/b");
-    assert!(matches!(
+    assert_matches!(
         script.failure(late),
         (ErrorKind::SessionExpired, Outcome::NotDone)
-    ));
+    );
     script.submit_pinned(SessionId(8), OpCode::CREATE2, "/b");
     assert_eq!(script.ops(), [OpCode::CREATE2]);
 }
@@ -60,14 +62,14 @@ fn fs_c18_queued_write_fails_if_session_expires_with_write_in_flight() {
     // The process pauses for longer than both the read timeout and the session timeout.
     script.now += T * 4 / 3;
     script.tick();
-    assert!(matches!(
+    assert_matches!(
         script.failure(lost),
         (ErrorKind::SessionExpired, Outcome::Unknown)
-    ));
-    assert!(matches!(
+    );
+    assert_matches!(
         script.failure(write),
         (ErrorKind::SessionExpired, Outcome::NotDone)
-    ));
+    );
     assert!(script.result(read).is_none());
     script.attach(SessionId(8));
     assert_eq!(script.ops(), [OpCode::EXISTS]);
@@ -88,10 +90,10 @@ fn fs_c6_client_terminates_on_expiry_if_renewal_is_disabled() {
         Some(&SessionState::Lost { session: SESSION })
     );
     let late = script.submit(OpCode::EXISTS, "/a", None);
-    assert!(matches!(
+    assert_matches!(
         script.failure(late),
         (ErrorKind::SessionExpired, Outcome::NotDone)
-    ));
+    );
     assert_eq!(script.core.next_deadline(), None);
 }
 
@@ -124,18 +126,16 @@ fn fs_k3_session_loss_is_reported_before_buffered_replies_after_long_pause() {
     let mut bytes = event(EventType::NODE_DATA_CHANGED, "/a");
     bytes.extend_from_slice(&reply(2, 9, ErrorCode::OK));
     script.receive(&bytes);
-    assert!(
-        matches!(
-            script.log[0],
-            Output::State(SessionState::Lost { session: SESSION })
-        ),
+    assert_matches!(
+        script.log[0],
+        Output::State(SessionState::Lost { session: SESSION }),
         "{:?}",
         script.log
     );
-    assert!(matches!(
+    assert_matches!(
         script.failure(caller),
         (ErrorKind::SessionExpired, Outcome::Unknown)
-    ));
+    );
     let expired_event = (EventType::NONE, KeeperState::EXPIRED, "/a".to_owned(), true);
     assert_eq!(script.events(), [expired_event]);
 }
@@ -371,11 +371,11 @@ fn fs_k3_client_discards_buffered_replies_and_reconnects_after_short_pause() {
     script.sent();
     script.now += T;
     script.receive(&reply(1, 9, ErrorCode::OK));
-    assert!(matches!(script.log[0], Output::Disconnect { .. }));
-    assert!(matches!(
+    assert_matches!(script.log[0], Output::Disconnect { .. });
+    assert_matches!(
         script.failure(caller),
         (ErrorKind::ConnectionLost, Outcome::Unknown)
-    ));
+    );
     assert_eq!(script.attach(SESSION).session_id, SESSION);
 }
 
@@ -436,10 +436,10 @@ fn different_session_id_on_reconnect_loses_session() {
     script.receive(&connect_response(SessionId(99), T, false));
     assert_eq!(script.states(), [SessionState::Lost { session: SESSION }]);
     assert_eq!(script.events()[0].1, KeeperState::EXPIRED);
-    assert!(matches!(
+    assert_matches!(
         script.failure(pinned),
         (ErrorKind::SessionExpired, Outcome::NotDone)
-    ));
+    );
     assert_eq!(script.attach(SessionId(100)).session_id, SessionId(0));
 }
 

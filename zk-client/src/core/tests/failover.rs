@@ -1,5 +1,7 @@
 //! Tests of how long the client waits for a silent server.
 
+use std::assert_matches;
+
 use super::*;
 use crate::core::Phase;
 
@@ -206,10 +208,10 @@ fn close_waits_for_a_write_on_a_slow_server() {
     script.advance(1_000);
     script.receive(&reply(2, 10, ErrorCode::OK));
     assert!(script.result(write).unwrap().is_ok());
-    assert!(matches!(
+    assert_matches!(
         script.log.last(),
         Some(Output::Terminated { confirmed: true })
-    ));
+    );
     assert_eq!(script.take_attempts(), [0; 0]);
 }
 

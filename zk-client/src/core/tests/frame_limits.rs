@@ -1,5 +1,7 @@
 //! Tests that an oversized request or reply does not affect other requests or drop the connection.
 
+use std::assert_matches;
+
 use super::*;
 
 /// The request and reply size limits in the test configuration returned by `config`.
@@ -70,10 +72,10 @@ fn oversized_request_fails_without_being_sent() {
     // While disconnected, an oversized request fails without waiting for a connection.
     script.disconnect();
     let rejected = script.submit_bytes(OpCode::SET_DATA, MAX_REQUEST_BYTES);
-    assert!(matches!(
+    assert_matches!(
         script.failure(rejected).0,
         ErrorKind::RequestTooLarge { .. }
-    ));
+    );
 }
 
 #[test]
@@ -81,10 +83,10 @@ fn watch_is_rejected_if_path_is_too_long_to_restore() {
     let mut script = Script::connected(config(1));
     // The read request fits within the limit, but the `setWatches` request for its path would not.
     let rejected = script.submit_watch(MAX_REQUEST_BYTES - 20, WatchKind::Data);
-    assert!(matches!(
+    assert_matches!(
         script.failure(rejected),
         (ErrorKind::RequestTooLarge { .. }, Outcome::NotDone)
-    ));
+    );
     for length in [MAX_REQUEST_BYTES - 40, MAX_REQUEST_BYTES - 41, 200_000, 3] {
         let caller = script.submit_watch(length, WatchKind::Persistent);
         let xid = script.sent()[0].xid;
@@ -121,10 +123,10 @@ fn oversized_credentials_are_rejected_and_not_stored() {
     };
     let max_bytes = MAX_REQUEST_BYTES - 8 - 12 - "digest".len();
     add(&mut script, 50, max_bytes + 1);
-    assert!(matches!(
+    assert_matches!(
         script.failure(50),
         (ErrorKind::RequestTooLarge { .. }, Outcome::NotDone)
-    ));
+    );
     add(&mut script, 51, max_bytes);
     script.disconnect();
     script.attach(SESSION);
@@ -154,9 +156,10 @@ fn oversized_reply_does_not_fail_other_requests() {
             );
         }
         let (kind, outcome) = script.failure(read);
-        assert!(
-            matches!(kind, ErrorKind::ReplyTooLarge { bytes, limit: MAX_REPLY_BYTES } if *bytes == MAX_REPLY_BYTES + 1),
-            "{kind:?}"
+        assert_matches!(
+            kind,
+            ErrorKind::ReplyTooLarge { bytes, limit: MAX_REPLY_BYTES }
+                if *bytes == MAX_REPLY_BYTES + 1
         );
         assert_eq!(outcome, Outcome::Done);
         let error = script.result(read).unwrap().as_ref().unwrap_err();
@@ -175,10 +178,7 @@ fn watch_is_removed_if_reply_is_oversized() {
     let caller = script.submit(OpCode::GET_CHILDREN2, "/a", Some(WatchKind::Child));
     script.sent();
     script.receive(&large_reply(1, MAX_REPLY_BYTES + 1));
-    assert!(matches!(
-        script.failure(caller).0,
-        ErrorKind::ReplyTooLarge { .. }
-    ));
+    assert_matches!(script.failure(caller).0, ErrorKind::ReplyTooLarge { .. });
     assert_eq!(script.ops(), [OpCode::REMOVE_WATCHES]);
     script.disconnect();
     script.attach(SESSION);
@@ -267,7 +267,7 @@ fn fs_k3_delayed_ping_replies_do_not_overextend_safety_deadline() {
 /// Asserts that the last request failed with `ConnectionLost`, and returns the error message.
 fn last_error_text(script: &Script) -> String {
     let error = script.result(script.callers).unwrap().as_ref().unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::ConnectionLost));
+    assert_matches!(error.kind(), ErrorKind::ConnectionLost);
     error.to_string()
 }
 
@@ -318,7 +318,7 @@ fn session_expired_error_distinguishes_server_and_local_expiry() {
             script.advance(T * 4 / 3);
         }
         let error = script.result(caller).unwrap().as_ref().unwrap_err();
-        assert!(matches!(error.kind(), ErrorKind::SessionExpired));
+        assert_matches!(error.kind(), ErrorKind::SessionExpired);
         assert!(error.to_string().contains(expected), "{error}");
     }
 }

@@ -1,5 +1,7 @@
 //! Tests for moving between servers after the host list changes.
 
+use std::assert_matches;
+
 use super::*;
 
 fn host_names(numbers: &[usize]) -> Vec<String> {
@@ -62,7 +64,7 @@ fn client_waits_for_slow_removed_host_until_the_read_timeout() {
     assert!(!has_disconnected(&script));
     script.advance(1);
     let (kind, outcome) = script.failure(in_flight);
-    assert!(matches!(kind, ErrorKind::ConnectionLost));
+    assert_matches!(kind, ErrorKind::ConnectionLost);
     assert_eq!(outcome, Outcome::Unknown);
 }
 

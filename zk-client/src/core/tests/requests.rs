@@ -1,5 +1,7 @@
 //! Tests for request ordering, at-most-once sending and in-flight limits.
 
+use std::assert_matches;
+
 use super::*;
 
 #[test]
@@ -22,10 +24,10 @@ fn replies_are_matched_in_order() {
         script.result(first).unwrap().as_ref().unwrap().zxid,
         Zxid(9)
     );
-    assert!(matches!(
+    assert_matches!(
         script.failure(second),
         (ErrorKind::Server(ErrorCode::NO_NODE), Outcome::NotDone)
-    ));
+    );
 }
 
 #[test]
@@ -34,10 +36,10 @@ fn fs_c1_in_flight_request_fails_on_disconnect_and_is_not_resent() {
     let caller = script.submit(OpCode::CREATE2, "/a", None);
     assert_eq!(script.ops(), [OpCode::CREATE2]);
     script.disconnect();
-    assert!(matches!(
+    assert_matches!(
         script.failure(caller),
         (ErrorKind::ConnectionLost, Outcome::Unknown)
-    ));
+    );
     let request = script.attach(SESSION);
     assert_eq!(request.session_id, SESSION);
     assert_eq!(script.ops(), []);
@@ -90,10 +92,10 @@ fn fs_c18_queued_write_fails_after_earlier_write_is_lost() {
     script.submit(OpCode::CREATE2, "/first", None);
     let second = script.submit(OpCode::CREATE2, "/second", None);
     script.disconnect();
-    assert!(matches!(
+    assert_matches!(
         script.failure(second),
         (ErrorKind::ConnectionLost, Outcome::NotDone)
-    ));
+    );
     // `writes_lost` makes the driver fail the writes that have not reached the core yet.
     let outputs = script.log.iter();
     let lost =
@@ -153,18 +155,18 @@ fn unimplemented_error_may_arrive_before_earlier_replies() {
     let watch = script.submit(OpCode::ADD_WATCH, "/a", Some(WatchKind::Persistent));
     script.receive(&reply(2, -1, ErrorCode::UNIMPLEMENTED));
     let failure = script.failure(watch);
-    assert!(matches!(
+    assert_matches!(
         failure,
         (
             ErrorKind::Server(ErrorCode::UNIMPLEMENTED),
             Outcome::NotDone
         )
-    ));
+    );
     // The server closes the connection next, so the client does not wait for the earlier reply.
-    assert!(matches!(
+    assert_matches!(
         script.failure(write),
         (ErrorKind::ConnectionLost, Outcome::Unknown)
-    ));
+    );
 }
 
 #[test]
@@ -176,7 +178,7 @@ fn out_of_order_reply_is_accepted_only_for_specific_errors() {
         let write = script.submit(OpCode::SET_DATA, "/a", None);
         script.receive(&reply(2, 9, code));
         let failure = script.failure(write);
-        assert!(matches!(failure, (ErrorKind::Server(got), Outcome::NotDone) if *got == code));
+        assert_matches!(failure, (ErrorKind::Server(got), Outcome::NotDone) if *got == code);
         script.receive(&reply(1, 7, E::OK));
         assert!(script.result(read).unwrap().is_ok());
         assert_eq!(script.states(), []);

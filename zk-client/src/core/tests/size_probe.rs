@@ -1,5 +1,7 @@
 //! Tests for requests that exceed the server's size limit.
 
+use std::assert_matches;
+
 use super::*;
 
 /// Replies to requests in order until there are none left, or until `closes` matches one. In that
@@ -44,10 +46,7 @@ fn read_all<'p>(
                 Some(Ok(_)) => {}
                 Some(Err(error)) if error.is_temporary() => pending.push(submit(script, path)),
                 Some(Err(error)) => {
-                    assert!(matches!(
-                        error.kind(),
-                        ErrorKind::RequestClosesConnection { .. }
-                    ));
+                    assert_matches!(error.kind(), ErrorKind::RequestClosesConnection { .. });
                     assert_eq!(error.outcome(), Outcome::NotDone);
                     failed.push(path);
                 }
@@ -126,10 +125,7 @@ fn request_is_not_blamed_for_timeouts() {
     for _ in 0..20 {
         let caller = script.submit(OpCode::GET_DATA, &"/a".repeat(1_000), None);
         script.advance(T * 2 / 3);
-        assert!(matches!(
-            script.failure(caller).0,
-            ErrorKind::ConnectionLost
-        ));
+        assert_matches!(script.failure(caller).0, ErrorKind::ConnectionLost);
         script.attach(SESSION);
     }
 }

@@ -1,5 +1,7 @@
 //! Tests for restoring, firing and removing watches, and for event ordering.
 
+use std::assert_matches;
+
 use super::*;
 
 #[test]
@@ -119,10 +121,10 @@ fn fs_c9_watch_is_not_registered_when_request_is_lost() {
     let caller = script.submit(OpCode::GET_DATA, "/a", Some(WatchKind::Data));
     script.sent();
     script.disconnect();
-    assert!(matches!(
+    assert_matches!(
         script.failure(caller),
         (ErrorKind::ConnectionLost, Outcome::Unknown)
-    ));
+    );
     script.attach(SESSION);
     assert_eq!(script.ops(), []);
     // The server has no watch either, since watches are dropped with their connection.
@@ -139,11 +141,9 @@ fn fs_c10_event_is_delivered_before_later_reply() {
     let mut bytes = event(EventType::NODE_DATA_CHANGED, "/a");
     bytes.extend_from_slice(&reply(2, 9, ErrorCode::OK));
     script.receive(&bytes);
-    assert!(
-        matches!(
-            script.log[..],
-            [Output::Event { last: true, .. }, Output::Reply(_, Ok(_))]
-        ),
+    assert_matches!(
+        script.log[..],
+        [Output::Event { last: true, .. }, Output::Reply(_, Ok(_))],
         "{:?}",
         script.log
     );
@@ -256,6 +256,6 @@ fn read_fails_if_it_relies_on_rejected_persistent_watch() {
     let read = script.submit(OpCode::GET_DATA, "/a", Some(WatchKind::Data));
     let xid = script.sent()[0].xid;
     script.receive(&reply(xid, 7, ErrorCode::THROTTLED_OP));
-    assert!(matches!(script.failure(rejected).0, ErrorKind::Server(_)));
-    assert!(matches!(script.failure(read).0, ErrorKind::ConnectionLost));
+    assert_matches!(script.failure(rejected).0, ErrorKind::Server(_));
+    assert_matches!(script.failure(read).0, ErrorKind::ConnectionLost);
 }

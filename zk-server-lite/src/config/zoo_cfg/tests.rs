@@ -1,5 +1,7 @@
 //! Tests for `zoo.cfg` parsing and its errors and warnings.
 
+use std::assert_matches;
+
 use testkit::options::config_path;
 
 use super::*;
@@ -222,8 +224,9 @@ fn server_is_standalone_if_config_has_one_server_line() {
         (Some("one"), "contains \"one\", which is not a number"),
     ] {
         let error = address(my_id, "server.1=a:2888:3888;2181").unwrap_err();
-        assert!(
-            matches!(error.errors(), [ConfigError::MyId { line: 4, .. }]),
+        assert_matches!(
+            error.errors(),
+            [ConfigError::MyId { line: 4, .. }],
             "{error}"
         );
         assert!(error.to_string().contains(problem), "{error}");
@@ -424,8 +427,9 @@ fn malformed_server_lines_are_rejected() {
         "a:1:2;x",
     ] {
         let error = parse_with_base(&format!("server.1={malformed}")).unwrap_err();
-        assert!(
-            matches!(error.errors(), [ConfigError::InvalidValue { line: 4, .. }]),
+        assert_matches!(
+            error.errors(),
+            [ConfigError::InvalidValue { line: 4, .. }],
             "{error}"
         );
     }

@@ -3,6 +3,7 @@
 //! Writes must not be acknowledged before they are fsynced, acknowledged writes must survive a
 //! restart, and transactions must be atomic.
 
+use std::assert_matches;
 use std::error::Error as _;
 use std::io;
 use std::sync::Arc;
@@ -333,7 +334,7 @@ fn fs_d8_first_start_fails_on_full_disk_and_succeeds_once_space_is_free(mode: Mo
         disk.fail(role, op, io::ErrorKind::StorageFull, 1);
         let error = data_dir.try_start(&disk, |_| ()).unwrap_err();
         assert_eq!(disk.failure_count(), 1, "{role:?} {op:?}");
-        assert!(matches!(error, StartError::Storage(_)), "{error}");
+        assert_matches!(error, StartError::Storage(_), "{error}");
         let text = error.to_string();
         let disk_full = io::Error::from(io::ErrorKind::StorageFull).to_string();
         assert!(

@@ -3,6 +3,7 @@
 //! Whatever a client sends, the server must stay up, keep its resource usage bounded and continue
 //! to serve other sessions.
 
+use std::assert_matches;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
@@ -126,11 +127,9 @@ fn fs_m9_connections_without_full_handshake_are_limited_and_time_out(mode: Mode)
     for mut stream in flood {
         stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let error = stream.read_exact(&mut [0]).unwrap_err();
-        assert!(
-            matches!(
-                error.kind(),
-                std::io::ErrorKind::UnexpectedEof | std::io::ErrorKind::ConnectionReset
-            ),
+        assert_matches!(
+            error.kind(),
+            std::io::ErrorKind::UnexpectedEof | std::io::ErrorKind::ConnectionReset,
             "{error}"
         );
     }

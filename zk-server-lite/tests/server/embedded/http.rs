@@ -1,5 +1,6 @@
 //! Tests of the AdminServer, the metrics port and the health probes.
 
+use std::assert_matches;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::pin::pin;
@@ -273,7 +274,7 @@ fn port_in_use_fails_the_start() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let taken = taken.local_addr().unwrap();
     let error = block_on(ZkServer::builder().metrics_server(taken).start()).unwrap_err();
-    assert!(matches!(error, StartError::Listen { address, .. } if address == taken));
+    assert_matches!(error, StartError::Listen { address, .. } if address == taken);
 }
 
 fn parse(lines: &str) -> Result<ServerConfig, zoo_cfg::ConfigErrors> {

@@ -3,6 +3,7 @@
 //! Covers snapshots that are ahead of the log, nodes that are dropped at startup, zxid limits and
 //! snapshot scheduling.
 
+use std::assert_matches;
 use std::path::PathBuf;
 
 use bytes::Bytes;
@@ -174,8 +175,9 @@ fn startup_fails_when_zxids_are_exhausted() {
     )
     .unwrap();
     let error = dir.try_start(|_| ()).unwrap_err();
-    assert!(
-        matches!(error, StartError::Storage(StorageError::ZxidExhausted { last, .. }) if last.0 == i64::MAX),
+    assert_matches!(
+        error,
+        StartError::Storage(StorageError::ZxidExhausted { last, .. }) if last.0 == i64::MAX,
         "{error}"
     );
 }

@@ -2,6 +2,7 @@
 //!
 //! Each test decides when transactions become durable.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use zk_proto::session::*;
@@ -122,8 +123,9 @@ fn session_expiry_deletes_ephemeral_nodes(mode: Mode) {
         harness.close_reason(&owner),
         Some(CloseReason::SessionExpired)
     );
-    assert!(
-        matches!(&harness.received(&mut other)[..], [Received::Event(2, path, zxid)] if path == "/e1" && *zxid == mode.zxid(5))
+    assert_matches!(
+        &harness.received(&mut other)[..],
+        [Received::Event(2, path, zxid)] if path == "/e1" && *zxid == mode.zxid(5)
     );
     let mut reconnected = harness.reattach(&owner);
     let rejection = harness.handshake(&mut reconnected, 1000, Zxid(0)).unwrap();

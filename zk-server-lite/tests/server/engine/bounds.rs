@@ -3,6 +3,7 @@
 //!
 //! The tests count units of work instead of measuring time.
 
+use std::assert_matches;
 use std::ops::{Add, Range};
 use std::time::Duration;
 
@@ -220,7 +221,7 @@ fn event_for_many_watchers_is_delivered_in_batches_and_in_order(mode: Mode) {
         harness.send(watcher, OpCode::GET_DATA, &read("/a", true));
         let received = harness.received(watcher);
         assert_eq!(received[0], event);
-        assert!(matches!(&received[1..], [Received::Reply(..)]));
+        assert_matches!(&received[1..], [Received::Reply(..)]);
     }
     // The event for a later change must not overtake the queued events either.
     harness.send(&mut writer, OpCode::SET_DATA, &set("/a", Bytes::new()));

@@ -1,5 +1,6 @@
 //! Tests that large jobs and a slow disk neither stall an ensemble nor use unbounded memory.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
@@ -364,10 +365,10 @@ fn follower_replies_to_ping_ahead_of_its_backlog_of_commits() {
     follower.deliver(PeerEvent::Message(conn_id, QuorumMessage::Ping(last)));
     follower.take_writes();
     assert!(follower.engine.tree().last_zxid() < last);
-    assert!(matches!(
+    assert_matches!(
         follower.commands[..],
         [Command::Send(_, QuorumMessage::Pong(..))]
-    ));
+    );
 }
 
 fn large_txn_config() -> EngineConfig {
@@ -427,7 +428,7 @@ fn leader_sheds_load_when_too_many_requests_wait_for_its_disk() {
 
     leader.deliver(PeerEvent::Message(conn_id, request));
     leader.take_writes();
-    assert!(matches!(leader.commands[..], [Command::Close(closed)] if closed == conn_id));
+    assert_matches!(leader.commands[..], [Command::Close(closed)] if closed == conn_id);
     let admitted = ensemble.send_handshake(LEADER, None);
     assert_eq!(ensemble.members[LEADER].close_reason(&admitted), None);
 }

@@ -1,5 +1,7 @@
 //! Regression tests for Apache ZooKeeper CVEs in request processing.
 
+use std::assert_matches;
+
 use zk_proto::jute::Ustring;
 use zk_proto::session::*;
 use zk_proto::{Acl, ErrorCode, OpCode, Perms, Zxid};
@@ -100,10 +102,7 @@ fn cve_2024_23944_watch_events_require_read_permission(mode: Mode) {
         harness.ok(&mut bob, OpCode::CLOSE_SESSION, &Request::Empty);
         for watcher in &mut watchers {
             let received = harness.received(watcher);
-            assert!(
-                matches!(&received[..], [Received::Event(1, path, _)] if path == "/p/open"),
-                "{received:?}"
-            );
+            assert_matches!(&received[..], [Received::Event(1, path, _)] if path == "/p/open");
         }
     }
 }

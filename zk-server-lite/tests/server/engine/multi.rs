@@ -1,5 +1,7 @@
 //! Tests for the results, atomicity and validation of `multi` and `multiRead` (client-protocol, 5).
 
+use std::assert_matches;
+
 use bytes::{Bytes, BytesMut};
 use zk_proto::jute::{Encode, Ustring};
 use zk_proto::session::*;
@@ -119,12 +121,9 @@ fn container_flag_on_plain_create_takes_effect_only_inside_multi(mode: Mode) {
     let ops = vec![create("/a", 4), MultiOp::Create2(request::create("/b", 4))];
     let (_, _, body) = harness.call(&mut client, OpCode::MULTI, &multi(ops));
     multi_results(OpCode::MULTI, &body, |results| {
-        assert!(
-            matches!(
-                results,
-                [MultiResult::Create2(..), MultiResult::Create2(..)]
-            ),
-            "{results:?}"
+        assert_matches!(
+            results,
+            [MultiResult::Create2(..), MultiResult::Create2(..)]
         );
     });
     harness.call(&mut client, OpCode::CREATE, &request::create("/c", 4));

@@ -1,5 +1,7 @@
 //! Tests for sessions that move between connections, in an ensemble of three engines.
 
+use std::assert_matches;
+
 use zk_proto::quorum::QuorumMessage;
 use zk_proto::session::Request;
 use zk_proto::{ErrorCode, OpCode, Xid};
@@ -38,7 +40,7 @@ fn resumed_session_gets_only_ping_replies_until_its_earlier_write_commits() {
         ensemble.members[to].send(&mut new, OpCode::PING, &Request::Empty);
         ensemble.settle();
         let replies = ensemble.members[to].replies(&mut new);
-        assert!(matches!(replies[..], [(ping, _)] if ping.xid == Xid::PING));
+        assert_matches!(replies[..], [(ping, _)] if ping.xid == Xid::PING);
 
         ensemble.stalled_disks.clear();
         ensemble.settle();
@@ -67,7 +69,7 @@ fn pings_do_not_wait_for_a_write_that_the_handshake_has_delayed() {
         ensemble.members[OTHER].send(&mut new, OpCode::PING, &Request::Empty);
         ensemble.settle();
         let replies = ensemble.members[OTHER].replies(&mut new);
-        assert!(matches!(replies[..], [(ping, _)] if ping.xid == Xid::PING));
+        assert_matches!(replies[..], [(ping, _)] if ping.xid == Xid::PING);
         ensemble.finish_stalled_writes();
         assert_eq!(ensemble.replies(OTHER, &mut new), [outcome]);
     }

@@ -3,6 +3,8 @@
 //! Covers which changes trigger a watch, which clients are notified, and the order and zxids of the
 //! events.
 
+use std::assert_matches;
+
 use zk_proto::jute::Ustring;
 use zk_proto::session::*;
 use zk_proto::{Acl, ErrorCode, OpCode, Zxid};
@@ -84,7 +86,7 @@ fn other_watchers_are_notified_before_writer_gets_reply(mode: Mode) {
         assert_eq!(sent.last(), Some(&clients[writer].conn));
         for client in &mut clients {
             let event = harness.received(client).remove(0);
-            assert!(matches!(event, Received::Event(DELETED, ..)), "{event:?}");
+            assert_matches!(event, Received::Event(DELETED, ..));
         }
     }
 }
@@ -134,7 +136,7 @@ fn each_watch_type_fires_on_expected_changes(mode: Mode) {
             harness.create(&mut writer, "/p/t", "", 0);
         }
         let code = harness.code(&mut watcher, op, &registration);
-        assert!(matches!(code, ErrorCode::OK | ErrorCode::NO_NODE));
+        assert_matches!(code, ErrorCode::OK | ErrorCode::NO_NODE);
         harness.ok(&mut writer, *change, request);
         let zxid = harness.engine.tree().last_zxid();
         let expected = expected.map(|(kind, path)| Received::Event(kind, path.to_owned(), zxid));
@@ -336,7 +338,7 @@ fn events_triggered_by_set_watches_have_no_zxid(mode: Mode) {
         received[..2],
         [event(DELETED, "/nope"), event(DELETED, "/nope")]
     );
-    assert!(matches!(received[2..], [Received::Reply(..)]));
+    assert_matches!(received[2..], [Received::Reply(..)]);
 }
 
 fn check_watches_and_remove_watches_respect_watcher_type(mode: Mode) {

@@ -3,6 +3,7 @@
 //! Recovery must either restore an exact prefix of the history with a warning, or fail. It must
 //! never return wrong data or silently skip transactions.
 
+use std::assert_matches;
 use std::path::Path;
 
 use zk_proto::Zxid;
@@ -116,10 +117,7 @@ fn fs_d4_bit_flip_fails_recovery_without_a_watermark() {
             Ok((_, model)) if (4..16).contains(&byte) => assert_eq!(model, intact),
             // Every entry is still there.
             Ok((recovered, model)) if byte < 4 => {
-                assert!(matches!(
-                    recovered.warnings[..],
-                    [RecoveryWarning::CorruptLog { .. }]
-                ));
+                assert_matches!(recovered.warnings[..], [RecoveryWarning::CorruptLog { .. }]);
                 assert_eq!(model, intact);
             }
             // As in Apache ZooKeeper, only a watermark tells these from a torn write.
@@ -147,8 +145,9 @@ fn fs_d4_burst_of_garbage_in_log_fails_recovery() {
                 .for_each(|it| *it ^= 0x11);
             disk.put(path, &damaged);
             let result = recover_model(&disk);
-            assert!(
-                matches!(result, Err(StorageError::Corrupt { .. })),
+            assert_matches!(
+                result,
+                Err(StorageError::Corrupt { .. }),
                 "{len} at {start}"
             );
         }
@@ -191,10 +190,7 @@ fn fs_d5_corrupt_newest_snapshot_never_yields_wrong_data() {
         disk.remove(Path::new("/snap/snapshot.0")).unwrap();
         let error = recover_model(&disk);
         if compression != Compression::Gzip || error.is_err() {
-            assert!(matches!(
-                error.unwrap_err(),
-                StorageError::NoValidSnapshot { .. }
-            ));
+            assert_matches!(error.unwrap_err(), StorageError::NoValidSnapshot { .. });
         }
     }
 }
@@ -242,8 +238,10 @@ fn fs_d6_missing_log_file_is_reported_as_zxid_gap() {
         let disk = disk.crash(CrashMode::KeepAll);
         disk.remove(&Path::new("/log").join(missing)).unwrap();
         let error = recover_model(&disk).unwrap_err();
-        assert!(
-            matches!(error, StorageError::ZxidGap { previous: p, found: f, .. } if p == Zxid(previous) && f == Zxid(found)),
+        assert_matches!(
+            error,
+            StorageError::ZxidGap { previous: p, found: f, .. }
+                if p == Zxid(previous) && f == Zxid(found),
             "{missing}: {error}"
         );
     }
@@ -371,10 +369,7 @@ fn fs_d2_fake_entries_in_a_torn_write_are_never_replayed() {
                 entry.resize(kept + padding, 0);
             });
             let result = recover_model(&disk);
-            assert!(matches!(
-                result,
-                Err(StorageError::Corrupt { offset: 110, .. })
-            ));
+            assert_matches!(result, Err(StorageError::Corrupt { offset: 110, .. }));
         }
     }
 }
@@ -392,5 +387,5 @@ fn torn_entry_full_of_fake_headers_does_not_slow_recovery() {
     }
     let disk = disk_with_torn_entry(&data, |entry| entry[..1024].fill(0));
     let result = recover_model(&disk);
-    assert!(matches!(result, Err(StorageError::Corrupt { .. })));
+    assert_matches!(result, Err(StorageError::Corrupt { .. }));
 }

@@ -2,6 +2,7 @@
 //!
 //! The simulator's `damage` module checks whole ensembles.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -149,10 +150,7 @@ fn standalone_server_notices_any_lost_end_after_a_clean_stop() {
             log.resize(padded, 0);
         });
         let result = open_standalone(&disk);
-        assert!(
-            matches!(result, Err(StorageError::Refused { .. })),
-            "{kept}"
-        );
+        assert_matches!(result, Err(StorageError::Refused { .. }), "{kept}");
     }
 }
 
@@ -347,7 +345,7 @@ fn member_does_not_repair_files_that_only_apache_has_used() {
     edit(&disk, log_path(2), |log| flip_last_entry(log));
     let before = files(&disk, "");
     let result = open_member(&disk);
-    assert!(matches!(result, Err(StorageError::Refused { .. })));
+    assert_matches!(result, Err(StorageError::Refused { .. }));
     assert!(files(&disk, "") == before);
 }
 

@@ -3,6 +3,7 @@
 //! Covers Java compatibility, fail-stop behavior, full disks, log segments, snapshots, purging, the
 //! directory lock, epoch files and the session secret.
 
+use std::assert_matches;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -93,20 +94,20 @@ fn fs_d7_log_rejects_all_writes_after_failed_fsync() {
     append(&mut log, 1).unwrap();
     disk.fail_sync_after(0);
     let error = append(&mut log, 2).unwrap_err();
-    assert!(matches!(
+    assert_matches!(
         error,
         StorageError::Io {
             action: "fsync",
             ..
         }
-    ));
+    );
     // The disk works again, but the failed fsync may have lost data.
     let error = append(&mut log, 3).unwrap_err();
-    assert!(matches!(error, StorageError::LogFailed { .. }));
+    assert_matches!(error, StorageError::LogFailed { .. });
     let error = log.fsync().unwrap_err();
-    assert!(matches!(error, StorageError::LogFailed { .. }));
+    assert_matches!(error, StorageError::LogFailed { .. });
     let error = log.roll().unwrap_err();
-    assert!(matches!(error, StorageError::LogFailed { .. }));
+    assert_matches!(error, StorageError::LogFailed { .. });
     write_snapshot(&disk, 0, Compression::None, &initial_model(), true).unwrap();
     let (recovered, _) = recover_model(&disk.crash(CrashMode::LoseAll)).unwrap();
     assert_eq!(recovered.last_zxid, Zxid(1));
@@ -123,15 +124,15 @@ fn fs_d8_log_fails_but_keeps_acknowledged_writes_when_disk_is_full() {
         .sum();
     disk.set_capacity(Some(used as u64 + 20));
     let error = append(&mut log, 2).unwrap_err();
-    assert!(matches!(error, StorageError::Io { .. }));
+    assert_matches!(error, StorageError::Io { .. });
     let error = append(&mut log, 3).unwrap_err();
-    assert!(matches!(error, StorageError::LogFailed { .. }));
+    assert_matches!(error, StorageError::LogFailed { .. });
     // A snapshot that does not fit leaves no partial file, and the previous snapshot remains
     // usable.
     let (_, model) = recover_model(&disk).unwrap();
     let failed = write_snapshot(&disk, 1, Compression::None, &model, true);
     let error = failed.unwrap_err();
-    assert!(matches!(error, StorageError::Io { .. }));
+    assert_matches!(error, StorageError::Io { .. });
     assert_eq!(disk.list(Path::new(SNAP)).unwrap(), ["snapshot.0"]);
     assert_eq!(recover_model(&disk).unwrap().0.last_zxid, Zxid(1));
     // If writing an epoch file fails, the file keeps the old epoch.
@@ -335,7 +336,7 @@ fn fs_d13_data_dir_holds_lock_persists_secret_and_rejects_misplaced_files() {
     let (data, logs) = (root.path().join("data"), root.path().join("logs"));
     let dir = DataDir::open(&RealDisk, &data, Some(&logs)).unwrap();
     let error = DataDir::open(&RealDisk, &data, None).unwrap_err();
-    assert!(matches!(error, StorageError::Locked { .. }));
+    assert_matches!(error, StorageError::Locked { .. });
     let secret = open_session_secret(&RealDisk, dir.snap_dir()).unwrap();
     assert_eq!(format!("{secret:?}"), "<hidden>");
     assert!(open_session_secret(&RealDisk, dir.snap_dir()).unwrap() == secret);
@@ -350,15 +351,12 @@ fn fs_d13_data_dir_holds_lock_persists_secret_and_rejects_misplaced_files() {
     let assert_misplaced = |path: PathBuf| {
         std::fs::write(&path, b"").unwrap();
         let error = DataDir::open(&RealDisk, &data, Some(&logs)).unwrap_err();
-        assert!(
-            matches!(&error, StorageError::MisplacedFile { file } if *file == path),
-            "{error}"
-        );
+        assert_matches!(&error, StorageError::MisplacedFile { file } if *file == path, "{error}");
         std::fs::remove_file(path).unwrap();
     };
     std::fs::write(snap_dir.join("log.5"), b"").unwrap();
     let error = DataDir::open(&RealDisk, &data, Some(&logs)).unwrap_err();
-    assert!(matches!(error, StorageError::LogsInDataDir { .. }));
+    assert_matches!(error, StorageError::LogsInDataDir { .. });
     std::fs::remove_file(snap_dir.join("log.5")).unwrap();
     assert_misplaced(log_dir.join("snapshot.5"));
     assert_misplaced(data.join("snapshot.0"));

@@ -3,6 +3,7 @@
 //! After a crash at any point, the disk must contain a prefix of the requested writes and nothing
 //! else.
 
+use std::assert_matches;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -545,10 +546,7 @@ fn truncation_fails_instead_of_cutting_at_an_earlier_corrupt_entry() {
         log[offset.unwrap()] ^= 1;
         disk.put(&log_path(1), &log);
         let result = store.write([Write::Truncate(Zxid::new(1, target))]);
-        assert!(
-            matches!(result, Err(StorageError::Corrupt { .. })),
-            "{result:?}"
-        );
+        assert_matches!(result, Err(StorageError::Corrupt { .. }));
         assert_eq!(disk.content(&log_path(1)), Some(log));
     }
 }

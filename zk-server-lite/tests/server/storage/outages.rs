@@ -1,5 +1,6 @@
 //! Tests that a server comes back by itself unless an acknowledged write was damaged.
 
+use std::assert_matches;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -378,7 +379,7 @@ fn standalone_server_without_force_sync_starts_on_whatever_a_power_failure_leave
     // Without a reboot, the same bytes are damage.
     let killed = disk.crash(CrashMode::KeepAll);
     edit(&killed, LOG, |log| log[512..1024].fill(0));
-    assert!(matches!(open(&killed), Err(StorageError::Refused { .. })));
+    assert_matches!(open(&killed), Err(StorageError::Refused { .. }));
 
     store.close().unwrap();
     let (_, database, _) = open(&disk.crash(CrashMode::LoseAll)).unwrap();
@@ -553,8 +554,9 @@ fn later_epoch_in_an_old_log_does_not_hide_the_transactions_after_it() {
             let path = format!("/version-2/snapshot.{snapshot}");
             disk.put(Path::new(&path), &empty);
             let error = open_member(&disk).unwrap_err();
-            assert!(
-                matches!(error, StorageError::ConflictingLogs { .. }),
+            assert_matches!(
+                error,
+                StorageError::ConflictingLogs { .. },
                 "{logs:?}, {snapshot}: {error}"
             );
         }

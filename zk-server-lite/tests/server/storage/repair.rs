@@ -1,5 +1,6 @@
 //! Tests for what a repair keeps, what a consent covers, and which sessions a rollback revokes.
 
+use std::assert_matches;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -218,7 +219,7 @@ fn printed_command_works_with_trust_empty() {
                 false => Store::open_standalone(disk, dir, &config).map(|it| it.1),
             }
         };
-        assert!(matches!(open(), Err(StorageError::Refused { .. })));
+        assert_matches!(open(), Err(StorageError::Refused { .. }));
         assert_eq!(accept(&disk).last_good_zxid, Zxid::new(epoch, 2));
         for _ in 0..2 {
             assert_eq!(open().unwrap().tree.node_count(), 4 + 2);

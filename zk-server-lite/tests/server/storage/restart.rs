@@ -4,6 +4,7 @@
 //! machine keeps running. A restarted server can therefore read it. Once the server has recovered
 //! this data, the data must survive a later power loss.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use zk_proto::Zxid;
@@ -102,14 +103,12 @@ fn fs_d7_recovery_fails_when_its_fsync_fails() {
     drop(log);
     disk.fail_sync_after(0);
     let error = recover_model(&disk).unwrap_err();
-    assert!(
-        matches!(
-            error,
-            StorageError::Io {
-                action: "fsync",
-                ..
-            }
-        ),
+    assert_matches!(
+        error,
+        StorageError::Io {
+            action: "fsync",
+            ..
+        },
         "{error}"
     );
     assert_eq!(recover_model(&disk).unwrap().0.last_zxid, Zxid(2));

@@ -4,6 +4,7 @@
 //! described in `docs/reference/disk-formats.md`. The tests also recompute and verify every tree
 //! digest.
 
+use std::assert_matches;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -78,8 +79,9 @@ fn fs_d3_torn_last_entry_is_dropped_as_in_java() {
         let (recovered, _) = open(sample);
         assert_eq!(recovered.last_zxid, Zxid(0x18), "{sample}");
         assert_eq!(recovered.replayed, 5, "{sample}");
-        assert!(
-            matches!(recovered.warnings[..], [RecoveryWarning::TornTail { .. }]),
+        assert_matches!(
+            recovered.warnings[..],
+            [RecoveryWarning::TornTail { .. }],
             "{sample}"
         );
     }
@@ -135,8 +137,9 @@ fn empty_last_log_is_removed() {
     let (recovered, model) = recover_model(&disk).unwrap();
     assert_eq!(recovered.last_zxid, Zxid(0x19));
     assert_eq!(model.digest_mismatches, []);
-    assert!(
-        matches!(&recovered.warnings[..], [RecoveryWarning::MissingHeader { file }] if file.ends_with("log.1a"))
+    assert_matches!(
+        &recovered.warnings[..],
+        [RecoveryWarning::MissingHeader { file }] if file.ends_with("log.1a")
     );
     assert_eq!(disk.content(Path::new("/log/log.1a")), None);
 }
@@ -148,10 +151,10 @@ fn recovery_falls_back_to_older_snapshot_if_newest_is_truncated() {
     assert_eq!(recovered.last_zxid, Zxid(0x19));
     assert_eq!(recovered.replayed, 0x19);
     assert_eq!(model.resets, 2);
-    assert!(matches!(
+    assert_matches!(
         recovered.warnings[..],
         [RecoveryWarning::CorruptSnapshot { .. }]
-    ));
+    );
 }
 
 #[test]
@@ -169,15 +172,13 @@ fn fallback_to_older_snapshot_fails_when_log_is_incomplete() {
     }
     disk.put(Path::new("/log/log.1"), &log_bytes[..len]);
     let error = recover_model(&disk).unwrap_err();
-    assert!(
-        matches!(
-            error,
-            StorageError::CannotFallBack {
-                corrupt: Zxid(0x13),
-                fallback: Zxid(0),
-                ..
-            }
-        ),
+    assert_matches!(
+        error,
+        StorageError::CannotFallBack {
+            corrupt: Zxid(0x13),
+            fallback: Zxid(0),
+            ..
+        },
         "{error}"
     );
 }
@@ -188,8 +189,9 @@ fn recovery_fails_when_all_snapshots_are_corrupt() {
     let snapshot = disk.content(Path::new("/snap/snapshot.0")).unwrap();
     disk.put(Path::new("/snap/snapshot.0"), &snapshot[..100]);
     let error = recover_model(&disk).unwrap_err();
-    assert!(
-        matches!(error, StorageError::NoValidSnapshot { count: 2, .. }),
+    assert_matches!(
+        error,
+        StorageError::NoValidSnapshot { count: 2, .. },
         "{error}"
     );
 }
@@ -200,10 +202,10 @@ fn fs_d6_log_without_snapshot_is_recovered_only_if_trust_empty_is_set() {
     for name in ["snapshot.0", "snapshot.13"] {
         Disk::remove(&disk, &Path::new("/snap").join(name)).unwrap();
     }
-    assert!(matches!(
+    assert_matches!(
         recover_model(&disk).unwrap_err(),
         StorageError::NoSnapshot { .. }
-    ));
+    );
     let (recovered, model) = recover_with(&disk, true).unwrap();
     assert_eq!(
         (recovered.snapshot, recovered.last_zxid),

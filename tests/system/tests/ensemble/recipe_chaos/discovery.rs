@@ -1,5 +1,6 @@
 //! Tests that neither failed calls nor lost sessions leave a service provider without instances.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -509,7 +510,7 @@ fn pending_and_new_updates_fail_after_takeover_and_their_data_is_used_later() {
         };
         let (error, successor) =
             tokio::join!(biased; fails(old.update(instance("ada", 3))), take_over);
-        assert!(matches!(error.kind(), ErrorKind::TakenOver), "{error}");
+        assert_matches!(error.kind(), ErrorKind::TakenOver, "{error}");
         assert_eq!(error.outcome(), Outcome::Unknown);
 
         ok(successor.update(instance("ada", 2))).await;
@@ -521,7 +522,7 @@ fn pending_and_new_updates_fail_after_takeover_and_their_data_is_used_later() {
         sleep(SESSION * 2).await;
         assert_eq!(old.state(), NodeState::TakenOver);
         let error = fails(old.update(instance("ada", 4))).await;
-        assert!(matches!(error.kind(), ErrorKind::TakenOver), "{error}");
+        assert_matches!(error.kind(), ErrorKind::TakenOver, "{error}");
         // The data is published below, so the update must not count as `NotDone`.
         assert_eq!(error.outcome(), Outcome::Unknown);
         network.reconnect();

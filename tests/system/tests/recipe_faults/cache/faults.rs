@@ -1,6 +1,8 @@
 //! Fault tests for `CuratorCache`: after connection loss or session expiry, the cache converges to
 //! the server's state and reports what changed.
 
+use std::assert_matches;
+
 use testkit::cancel::{drop_at, drop_points};
 use tests::cache_checker::{ChangeReplayer, server_nodes, snapshot_nodes};
 use tests::recipe_fixture::LONG_SESSION;
@@ -34,7 +36,7 @@ async fn fs_r16_cache_reports_exactly_the_missed_changes_after_reconnect() {
     replayer.wait_live().await;
     for is_new_session in [false, true] {
         start_outage(&client, &proxy).await;
-        assert!(matches!(cache.state(), CacheState::Stale));
+        assert_matches!(cache.state(), CacheState::Stale);
         writer.delete(path("gone")).with_children().await.unwrap();
         ok(writer.delete(path("made-again")).with_children()).await;
         create_with_child("made-again").await;
@@ -72,7 +74,7 @@ async fn curator_328_cache_starts_while_disconnected() {
     start_outage(&client, &proxy).await;
     let cache = CuratorCache::start(&client, &fixture.path).unwrap();
     let mut replayer = ChangeReplayer::new(cache.changes());
-    assert!(matches!(cache.state(), CacheState::Loading));
+    assert_matches!(cache.state(), CacheState::Loading);
     writer.create(&fixture.path, "on").await.unwrap();
     proxy.refuse(false);
     replayer.catch_up(&writer, &fixture.path).await;

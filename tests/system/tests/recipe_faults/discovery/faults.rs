@@ -1,6 +1,7 @@
 //! Fault tests for `ServiceDiscovery`. Disconnects, lost replies and session expiry must not cause
 //! spurious changes.
 
+use std::assert_matches;
 use std::time::SystemTime;
 
 use testkit::cancel::{drop_at, drop_points};
@@ -96,7 +97,7 @@ async fn curator_175_registration_started_while_disconnected_completes_after_rec
     let discovery = discovery(&fixture, &client);
     let ada = discovery.register(instance("ada", 1)).unwrap();
     let web = discovery.provider("web").start().unwrap();
-    assert!(matches!(web.cache().state(), CacheState::Loading));
+    assert_matches!(web.cache().state(), CacheState::Loading);
     let first = web.instance();
     let connect = async {
         proxy.refuse(false);
@@ -146,7 +147,7 @@ async fn fs_r16_disconnected_provider_serves_cached_instances() {
     while next_ok(changes.next()).await.instances.is_empty() {}
     for is_new_session in [false, true] {
         start_outage(&partitioned, &proxy).await;
-        assert!(matches!(web.cache().state(), CacheState::Stale));
+        assert_matches!(web.cache().state(), CacheState::Stale);
         let ben = ours.register(instance("ben", 1)).unwrap();
         ok(ben.wait_created()).await;
         assert_eq!(web.instance().await.unwrap().unwrap().id, "ada");

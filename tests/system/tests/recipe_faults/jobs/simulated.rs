@@ -1,5 +1,6 @@
 //! Tests of scheduled jobs in simulated time: deploys, failures, downtime and clocks.
 
+use std::assert_matches;
 use std::future::pending;
 
 use futures_util::FutureExt as _;
@@ -65,7 +66,7 @@ async fn at_least_once_retries_errors_and_panics_before_later_periods() {
     assert_eq!(status.pending.map(minutes).unwrap(), "22:14");
     assert_eq!(status.retry_at.map(minutes).unwrap(), "22:15");
     let outcome = status.history[0].outcome.clone();
-    assert!(matches!(outcome, RunOutcome::Failed(text) if text.contains("out of range")));
+    assert_matches!(outcome, RunOutcome::Failed(text) if text.contains("out of range"));
     for message in ["disk full", "index out of range"] {
         assert!(errors.next().await.unwrap().to_string().contains(message));
     }

@@ -1,6 +1,7 @@
 //! Edge cases for `InterProcessMutex`: namespaces, owners shared between tasks, panics, runtime
 //! shutdown, floods of revocation requests, deleted parents, unrelated child nodes and ACLs.
 
+use std::assert_matches;
 use std::panic::AssertUnwindSafe;
 use std::task::Poll;
 
@@ -208,7 +209,7 @@ async fn locks_are_lost_and_waiters_fail_when_runtime_shuts_down() {
 
     for guard in [&moved_guard, &orphaned_guard] {
         let state = guard.state();
-        assert!(matches!(state, LockState::Lost(_)), "{state:?}");
+        assert_matches!(state, LockState::Lost(_));
         assert!(guard.verify().await.unwrap_err().is_lost());
         assert!(guard.run(async {}).await.unwrap_err().is_lost());
     }

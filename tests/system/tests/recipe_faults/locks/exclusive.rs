@@ -4,6 +4,7 @@
 //! Guarantees that also apply to recipes with several holders are tested in `wait_queue`.
 //! Recipe-specific behavior is tested in each recipe's file.
 
+use std::assert_matches;
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -180,8 +181,9 @@ async fn holder_and_waiters_fail_when_their_client_is_closed(kind: LockKind) {
     // The server deletes the node before it confirms the close, so the guard may report either the
     // deletion or the close as the reason for the loss.
     let loss = with_timeout(guard.lost()).await;
-    assert!(
-        matches!(loss, LossReason::ClientClosed | LossReason::NodeDeleted),
+    assert_matches!(
+        loss,
+        LossReason::ClientClosed | LossReason::NodeDeleted,
         "{loss}"
     );
     assert!(guard.release().await.unwrap_err().is_lost());

@@ -1,5 +1,6 @@
 //! The line in memory, in which a client's tasks wait for a lock or a semaphore.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -253,10 +254,7 @@ async fn waiters_in_memory_end_with_their_pinned_session_or_their_client() {
     server.kill_session(&client).await;
     let error = ok(pinned).await.unwrap_err();
     let kind = error.client_error().map(zk_client::Error::kind);
-    assert!(
-        matches!(kind, Some(zk_client::ErrorKind::SessionExpired)),
-        "{error}"
-    );
+    assert_matches!(kind, Some(zk_client::ErrorKind::SessionExpired), "{error}");
     sleep(SETTLE * 100).await;
     ok(client.close()).await;
     for waiter in waiters {

@@ -1,6 +1,7 @@
 //! Tests for work queue errors that retrying cannot fix: oversized replies, restrictive ACLs,
 //! conflicting paths, and losing the session or the claim on an item while a request is in flight.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use testkit::options::Options;
@@ -38,7 +39,7 @@ async fn fs_r15_consume_and_peek_fail_if_child_list_is_too_large() {
     let mut consumer = queue.consume();
     for error in [next_err(consumer.next()).await, fails(queue.peek()).await] {
         let cause = error.client_error().map(zk_client::Error::kind);
-        assert!(matches!(cause, Some(ReplyTooLarge { .. })), "{error}");
+        assert_matches!(cause, Some(ReplyTooLarge { .. }), "{error}");
         assert_message(&error, "max_reply_bytes");
     }
     assert!(with_timeout(consumer.next()).await.is_none());
