@@ -4,7 +4,6 @@
 //! the recipe, so the test is compiled only once.
 
 use std::any::Any;
-use std::convert::Infallible;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
@@ -409,7 +408,7 @@ impl LockRecipe for SelectorRecipe {
                     sent.expect("`hold` should be waiting for the term");
                     async move {
                         done_rx.await.expect("the sender should outlive `run`");
-                        Ok::<_, Infallible>(())
+                        Ok::<_, !>(())
                     }
                 };
                 selector.run(job).await.map(drop)

@@ -176,7 +176,7 @@ fn find_hash_iterations(code: &str) -> Vec<(usize, String)> {
                 let iterable = iterable
                     .trim_end_matches(['{', ' ', '}'])
                     .trim_start_matches(['&', ' ']);
-                let iterable = iterable.strip_prefix("mut ").unwrap_or(iterable);
+                let iterable = iterable.trim_prefix("mut ");
                 let field = name.starts_with('.')
                     && iterable.ends_with(name.as_str())
                     && !iterable.contains('(');

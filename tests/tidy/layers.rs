@@ -139,7 +139,7 @@ fn expand<'a>(tokens: &mut &[&'a str], mut path: Vec<&'a str>, paths: &mut Vec<V
             "{" => {
                 while tokens[0] != "}" {
                     expand(tokens, path.clone(), paths);
-                    *tokens = tokens.strip_prefix(&[","]).unwrap_or(tokens);
+                    *tokens = tokens.trim_prefix(&[","]);
                 }
                 *tokens = &tokens[1..];
                 return;

@@ -191,9 +191,7 @@ fn kerberos(modules: &[Module]) -> Result<Option<Kerberos>, String> {
     };
     if is_set("useKeyTab") {
         let keytab = option("keyTab").ok_or("useKeyTab=true needs keyTab=\"FILE\"")?;
-        kerberos.keytab = Some(PathBuf::from(
-            keytab.strip_prefix("file:").unwrap_or(&keytab),
-        ));
+        kerberos.keytab = Some(PathBuf::from(keytab.trim_prefix("file:")));
     } else if is_set("useTicketCache") {
         kerberos.ticket_cache = option("ticketCache");
     } else {

@@ -34,10 +34,10 @@ pub(crate) fn exhausted_fd_limit() -> Option<u64> {
 pub(crate) fn time_since_boot() -> Duration {
     use rustix::time::{ClockId, clock_gettime};
 
-    #[cfg(target_vendor = "apple")]
-    let clock = ClockId::Monotonic;
-    #[cfg(not(target_vendor = "apple"))]
-    let clock = ClockId::Boottime;
+    let clock = cfg_select! {
+        target_vendor = "apple" => ClockId::Monotonic,
+        _ => ClockId::Boottime,
+    };
     clock_gettime(clock).try_into().unwrap_or_default()
 }
 

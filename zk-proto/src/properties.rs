@@ -103,7 +103,7 @@ fn split_key_value(logical_line: &str) -> (&str, &str) {
         .map_or(logical_line.len(), |(pos, _)| pos);
     let (key, rest) = logical_line.split_at(end);
     let rest = rest.trim_start_matches(WHITESPACE);
-    let rest = rest.strip_prefix(['=', ':']).unwrap_or(rest);
+    let rest = rest.trim_prefix(['=', ':']);
     (key, rest.trim_start_matches(WHITESPACE))
 }
 

@@ -171,7 +171,7 @@ fn serve_function_matches_its_copy_in_recipes_docs() {
     let docs: String = include_str!("../../../zk-recipes/src/lib.rs")
         .lines()
         .filter_map(|line| line.strip_prefix("//!"))
-        .map(|line| format!("{}\n", line.strip_prefix(' ').unwrap_or(line)))
+        .map(|line| format!("{}\n", line.trim_prefix(' ')))
         .collect();
     let program = include_str!("../../src/bin/service.rs");
     let start = program.find("/// Runs the job whenever").expect("`serve`");

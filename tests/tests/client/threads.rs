@@ -1,7 +1,6 @@
 //! Tests that the client starts a thread only to resolve a name, or to finish blocking work after
 //! its runtime is gone.
 
-use std::convert::Infallible;
 use std::sync::mpsc;
 use std::time::Duration;
 
@@ -52,7 +51,7 @@ fn client_resolves_names_while_blocking_pool_is_full() {
         .max_blocking_threads(1)
         .build()
         .unwrap();
-    let (_release_tx, release_rx) = mpsc::channel::<Infallible>();
+    let (_release_tx, release_rx) = mpsc::channel::<!>();
     runtime.spawn_blocking(move || release_rx.recv());
     runtime.block_on(async {
         let proxy = server.proxy();
@@ -83,7 +82,7 @@ async fn assert_blocking_work_keeps_lock(setup: Setup) {
         Setup::Tls => builder(tls.addr()).tls(certificates.client_config()),
         Setup::DedicatedThread => builder(proxy.addr()).dedicated_thread(),
     };
-    let (running, end) = mpsc::channel::<Infallible>();
+    let (running, end) = mpsc::channel::<!>();
     let main = async move {
         let builder = builder.session_timeout(Duration::from_secs(2));
         let client = builder.connect().await.unwrap();

@@ -1,6 +1,5 @@
 //! A thread with its own runtime, which runs a session independently of the application's runtime.
 
-use std::convert::Infallible;
 use std::io;
 use std::sync::mpsc;
 use std::thread;
@@ -82,7 +81,7 @@ impl Drop for DedicatedThread {
 pub(crate) struct ThreadHandle {
     pub(crate) id: thread::ThreadId,
     /// Disconnects when the thread exits.
-    exited: mpsc::Receiver<Infallible>,
+    exited: mpsc::Receiver<!>,
 }
 
 impl ThreadHandle {
@@ -98,7 +97,7 @@ impl ThreadHandle {
 }
 
 /// A guard that, when dropped, stops the session and waits for the dedicated thread to exit.
-struct ShutdownGuard(Option<(oneshot::Sender<Infallible>, ThreadHandle)>);
+struct ShutdownGuard(Option<(oneshot::Sender<!>, ThreadHandle)>);
 
 impl ShutdownGuard {
     async fn disarm_after_session(mut self) {

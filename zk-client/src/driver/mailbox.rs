@@ -5,7 +5,6 @@
 //! but each watch and each call to `close` adds at most one message.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -32,7 +31,7 @@ pub(crate) enum Control {
     /// Closes the client for the application, but keeps the session alive until `Close`.
     Stop,
     /// Closes the client. The sender is dropped once the client has terminated.
-    Close(oneshot::Sender<Infallible>),
+    Close(oneshot::Sender<!>),
     /// Requests a summary of the failed connection attempts. The `u64` is how long the caller has
     /// waited for a connection, in milliseconds.
     UnreachableReason(u64, oneshot::Sender<Arc<str>>),

@@ -25,7 +25,6 @@ pub(crate) mod stream;
 pub(crate) mod tls;
 pub(crate) mod transport;
 
-use std::convert::Infallible;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -105,7 +104,7 @@ pub(crate) struct Driver {
     unflushed: bool,
     /// One sender per caller that is waiting for the client to close. Dropping the senders on
     /// termination wakes the callers.
-    close_waiters: Vec<oneshot::Sender<Infallible>>,
+    close_waiters: Vec<oneshot::Sender<!>>,
     publisher: Publisher,
     guards: Arc<GuardRegistry>,
     unwritten_turns: u32,

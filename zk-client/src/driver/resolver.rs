@@ -101,7 +101,6 @@ fn finish_lookup(name: &str, result: &Addresses) {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
     use std::net::Ipv4Addr;
     use std::sync::mpsc;
 
@@ -112,7 +111,7 @@ mod tests {
     const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
     /// Starts a lookup that hangs until the result is dropped. Its caller gives up at once.
-    fn start_hung_lookup(name: &str) -> mpsc::Sender<Infallible> {
+    fn start_hung_lookup(name: &str) -> mpsc::Sender<!> {
         let (release_tx, release_rx) = mpsc::channel();
         drop(start_lookup(name, move |_| {
             release_rx.recv().unwrap_err();

@@ -303,7 +303,7 @@ fn clap_failure(error: &clap::Error, definition: &clap::Command) -> Failure {
                 .map(str::trim)
                 .collect();
             let reason = reason.join(" ");
-            let reason = reason.strip_prefix("error: ").unwrap_or(&reason);
+            let reason = reason.trim_prefix("error: ");
             let context = |kind| error.get(kind).map(ToString::to_string);
             // Find the subcommand in the usage line. Outside the shell, it follows the program
             // name.

@@ -5,7 +5,6 @@
 //! leadership is lost. Another participant could then become leader while the command is still
 //! shutting down. Instead, the [parent module](super) stops the command, as it does for locks.
 
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::time::Duration;
 
@@ -26,13 +25,13 @@ pub(crate) struct LeaderTerm {
     watcher: GuardWatcher,
     changes: Changes<LockState>,
     /// Dropping this sender ends the term by completing the future that the selector runs.
-    release_tx: oneshot::Sender<Infallible>,
+    release_tx: oneshot::Sender<!>,
     /// The future that runs the selector. `None` if leadership was lost immediately and the future
     /// has already completed.
     run: Option<SelectorRun>,
 }
 
-type SelectorRun = Pin<Box<dyn Future<Output = Result<Result<(), Infallible>, Error>>>>;
+type SelectorRun = Pin<Box<dyn Future<Output = Result<Result<(), !>, Error>>>>;
 
 impl LeaderTerm {
     /// Waits until the selector becomes leader. Returns `None` if leadership is not acquired within

@@ -1,7 +1,6 @@
 //! Status lines that show what `zk` is waiting for. They are printed only on a terminal, each time
 //! the status changes.
 
-use std::convert::Infallible;
 use std::io::{self, IsTerminal};
 use std::time::Duration;
 
@@ -51,7 +50,7 @@ async fn report_member_count(
     barrier: &DistributedDoubleBarrier,
     members: u32,
     output: &Output,
-) -> Infallible {
+) -> ! {
     let path = barrier.path();
     let path = path.as_str();
     let mut last_reported = None;
@@ -75,7 +74,7 @@ async fn report_member_count(
     }
 }
 
-async fn report_holder(client: &Client, paths: &[&str], output: &Output) -> Infallible {
+async fn report_holder(client: &Client, paths: &[&str], output: &Output) -> ! {
     let mut last_reported = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;

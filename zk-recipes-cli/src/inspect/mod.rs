@@ -53,7 +53,7 @@ pub(crate) async fn read_lock(
     path: &str,
     max_bytes: usize,
 ) -> Result<LockRead, zk_recipes::Error> {
-    let lock = path.strip_suffix(KAZOO_SEMAPHORE_SUFFIX).unwrap_or(path);
+    let lock = path.trim_suffix(KAZOO_SEMAPHORE_SUFFIX);
     let [locks, leases] = ["locks", "leases"].map(|name| child_path(lock, name));
     let kazoo = format!("{lock}{KAZOO_SEMAPHORE_SUFFIX}");
     let stats =

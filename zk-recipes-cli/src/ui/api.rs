@@ -1,6 +1,5 @@
 //! The console's JSON API. It serves only the embedded front end and is not a stable interface.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -76,7 +75,7 @@ async fn ensemble(State(console): Shared) -> Response {
 }
 
 async fn report(feed: &Feed) -> Response {
-    let pieces = stream::iter(feed.get().await.map(Ok::<_, Infallible>));
+    let pieces = stream::iter(feed.get().await.map(Ok::<_, !>));
     json_response(Body::from_stream(pieces))
 }
 

@@ -1,7 +1,6 @@
 //! The data behind the ensemble view, from four-letter words and timed requests.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::io;
 use std::time::{Duration, SystemTime};
 
@@ -32,12 +31,7 @@ struct Sample {
 }
 
 /// Refreshes `feed` whenever a tab requests it.
-pub(super) async fn publish(
-    session: &Session,
-    probe: &Probe,
-    hosts: &[Host],
-    feed: &Feed,
-) -> Infallible {
+pub(super) async fn publish(session: &Session, probe: &Probe, hosts: &[Host], feed: &Feed) -> ! {
     let (mut previous, mut history) = (Vec::new(), VecDeque::new());
     loop {
         feed.wait_for_demand().await;

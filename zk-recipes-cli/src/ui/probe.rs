@@ -3,7 +3,6 @@
 //! The client takes a silent server for connected until two thirds of the session timeout have
 //! passed. A server replies in order, so a request of any view that is stuck also delays the probe.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
@@ -47,7 +46,7 @@ impl Probe {
         (!is_overdue).then_some(state.round_trips)
     }
 
-    pub(super) async fn run(&self, client: &Client) -> Infallible {
+    pub(super) async fn run(&self, client: &Client) -> ! {
         loop {
             self.demand.notified().await;
             let mut round_trips = RoundTrips::default();

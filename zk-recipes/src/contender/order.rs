@@ -538,7 +538,7 @@ impl Sequence {
     /// The suffix must consist of exactly ten digits, or a minus sign followed by nine or ten
     /// digits.
     pub(crate) fn parse(suffix: &str) -> Option<Self> {
-        let digits = suffix.strip_prefix('-').unwrap_or(suffix);
+        let digits = suffix.trim_prefix('-');
         let negative = digits.len() != suffix.len();
         let has_valid_width = if negative {
             (SEQUENCE_DIGITS - 1..=SEQUENCE_DIGITS).contains(&digits.len())

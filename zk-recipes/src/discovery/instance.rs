@@ -342,7 +342,7 @@ struct ClassTagged<T>(String, T);
 
 /// Like Jackson, skips a byte order mark and ignores anything after the document.
 fn from_json<T: DeserializeOwned>(data: &[u8]) -> serde_json::Result<ServiceInstance<T>> {
-    let data = data.strip_prefix("\u{feff}".as_bytes()).unwrap_or(data);
+    let data = data.trim_prefix("\u{feff}".as_bytes());
     ServiceInstance::deserialize(&mut serde_json::Deserializer::from_slice(data))
 }
 

@@ -342,8 +342,7 @@ struct Service {
 impl Service {
     fn new(base: ZPath<'_>, name: &str) -> Result<Self, Error> {
         // Curator ignores a leading and a trailing slash when it joins paths.
-        let relative = name.strip_prefix('/').unwrap_or(name);
-        let relative = relative.strip_suffix('/').unwrap_or(relative);
+        let relative = name.trim_prefix('/').trim_suffix('/');
         if relative.is_empty() {
             return Err(Error::new(
                 base.as_str(),

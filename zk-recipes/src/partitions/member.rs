@@ -4,7 +4,6 @@
 //! period, and the backoff after a failure.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::panic::resume_unwind;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -262,7 +261,7 @@ impl Member {
     /// while another one has that node.
     ///
     /// Only this process can tell a duplicate from a restart, by being alive.
-    async fn watch_node(&self, node: &PersistentNode, joined: &Joined) -> Infallible {
+    async fn watch_node(&self, node: &PersistentNode, joined: &Joined) -> ! {
         let mut states = node.state_changes();
         let mut duplicate = None;
         let id = member_id(&self.name).unwrap_or_default();
@@ -289,7 +288,7 @@ impl Member {
     }
 
     /// Keeps the failing partitions in the member's `node` up to date.
-    async fn report_failures(&self, node: &PersistentNode) -> Infallible {
+    async fn report_failures(&self, node: &PersistentNode) -> ! {
         let mut failing = self.failing.subscribe();
         loop {
             failing.changed().await.expect("the member has a sender");

@@ -166,7 +166,7 @@ const ONE_SIDED_TLS_KEYS: &[&str] = &[
 
 /// Strips the optional `zookeeper.` prefix from a key.
 pub(super) fn strip_jvm_prefix(key: &str) -> &str {
-    key.strip_prefix(JVM_PROPERTY_PREFIX).unwrap_or(key)
+    key.trim_prefix(JVM_PROPERTY_PREFIX)
 }
 
 /// Strips the `zookeeper.` prefix in any letter case, and any non-ASCII characters around the key,

@@ -2,7 +2,6 @@
 
 use std::any::Any;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::future::pending;
 use std::sync::mpsc;
 use std::time::Duration;
@@ -40,7 +39,7 @@ use zk_recipes::{
 
 type Handles = Box<dyn Any>;
 
-async fn endless<T>(_: T) -> Result<(), Infallible> {
+async fn endless<T>(_: T) -> Result<(), !> {
     pending().await
 }
 

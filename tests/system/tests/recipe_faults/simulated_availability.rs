@@ -1,6 +1,5 @@
 //! Checks that holders keep working on slow networks, and that recipes outlast refused requests.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -246,7 +245,7 @@ async fn elections_outlast_refused_creates_and_deletes() {
     let counter = Arc::clone(&terms);
     let _handle = selector.build().unwrap().spawn(async move |_| {
         counter.fetch_add(1, Ordering::SeqCst);
-        Ok::<_, Infallible>(())
+        Ok::<_, !>(())
     });
     for perms in [Perms::CREATE, Perms::DELETE] {
         let mut errors = client.background_errors();

@@ -2,7 +2,6 @@
 //! error, retries with capped backoff, and recovers.
 
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_core::Stream;
@@ -130,7 +129,7 @@ async fn long_lived_recipes_outlast_refused_requests() {
             let selector = LeaderSelector::builder(&t.client, "/a").auto_requeue();
             let _handle = selector.build().unwrap().spawn(async move |_| {
                 notify.notify_one();
-                std::future::pending::<Result<(), Infallible>>().await
+                std::future::pending::<Result<(), !>>().await
             });
             t.twice(async |_| elected.notified().await).await;
         }

@@ -1,6 +1,5 @@
 //! Checks that holders are woken by events and deadlines, and not by polling.
 
-use std::convert::Infallible;
 use std::future::{pending, poll_fn};
 use std::pin::pin;
 use std::time::Duration;
@@ -44,7 +43,7 @@ async fn idle_work_is_polled_a_few_times_per_session_timeout() {
     assert!(rate <= 2, "{rate}");
 
     let selector = LeaderSelector::builder(&client, "/leader").build().unwrap();
-    let job = async |_| Ok::<_, Infallible>(poll_rate(pending::<()>()).await);
+    let job = async |_| Ok::<_, !>(poll_rate(pending::<()>()).await);
     let rate = selector.run(job).await.unwrap().unwrap();
     assert!(rate <= 3, "{rate}");
 }
@@ -78,7 +77,7 @@ async fn job_is_warned_of_its_deadline_after_the_machine_resumes() {
         client.simulate_suspend(SESSION / 2);
         term.cancellation_token().cancelled().await;
         proxy.heal();
-        Ok::<_, Infallible>(client.safe_for())
+        Ok::<_, !>(client.safe_for())
     };
     assert!(selector.run(job).await.unwrap().unwrap() > SECOND);
 }

@@ -1,7 +1,6 @@
 //! Tests for `ServiceDiscovery`: registration, lookup and instance selection.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -434,7 +433,7 @@ async fn tower_balancer_follows_added_updated_disabled_and_removed_instances() {
     // Each service replies with its port. Only the stream keeps the cache running.
     let endpoints = discovery.cache("web").unwrap().discover(|instance| {
         let port = instance.port?;
-        let service = service_fn(move |()| async move { Ok::<_, Infallible>(port) });
+        let service = service_fn(move |()| async move { Ok::<_, !>(port) });
         Some(Constant::new(service, 0))
     });
     let mut balancer = Balance::new(endpoints);

@@ -44,7 +44,7 @@ pub(crate) struct Reconfig {
 
 /// Parses a hexadecimal configuration version.
 fn parse_version(text: &str) -> Result<i64, String> {
-    let digits = text.strip_prefix("0x").unwrap_or(text);
+    let digits = text.trim_prefix("0x");
     i64::from_str_radix(digits, 16).map_err(|_| {
         "expected a hexadecimal version as printed by `config`, such as 100000003".to_owned()
     })

@@ -146,7 +146,7 @@ fn parse_char_class(rest: &mut Chars<'_>) -> Result<String, String> {
 
 /// Parses a hexadecimal session ID, as printed by servers and by `explain`.
 fn parse_session_id(text: &str) -> Result<i64, String> {
-    let digits = text.strip_prefix("0x").unwrap_or(text);
+    let digits = text.trim_prefix("0x");
     match u64::from_str_radix(digits, 16) {
         Ok(id) => Ok(id.cast_signed()),
         Err(_) => Err(

@@ -120,10 +120,7 @@ impl Grep {
 
     fn matches<'a>(&self, pattern: &'a Regex, node: &'a Node, data: &'a [u8]) -> Vec<Match<'a>> {
         let path = node.path.as_str();
-        let lines = data
-            .strip_suffix(b"\n")
-            .unwrap_or(data)
-            .split(|byte| *byte == b'\n');
+        let lines = data.trim_suffix(b"\n").split(|byte| *byte == b'\n');
         let mut lines = lines
             .enumerate()
             .filter(|(_, line)| pattern.is_match(line) != self.invert_match);

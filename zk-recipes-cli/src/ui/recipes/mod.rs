@@ -7,8 +7,6 @@ mod discovery;
 mod reading;
 mod report;
 
-use std::convert::Infallible;
-
 use tokio::time::{Instant, sleep};
 use zk_client::{Client, ZPathBuf};
 
@@ -23,7 +21,7 @@ const MAX_PATH_BYTES: usize = 1 << 10;
 pub(super) const MAX_LOCK_BYTES: usize = 1_300_000;
 
 /// Refreshes `feed` whenever a tab requests it.
-pub(super) async fn publish(client: &Client, barriers: &[ZPathBuf], feed: &Feed) -> Infallible {
+pub(super) async fn publish(client: &Client, barriers: &[ZPathBuf], feed: &Feed) -> ! {
     let mut discovery = Discovery::new();
     let mut interval = REFRESH_INTERVAL;
     loop {

@@ -191,7 +191,7 @@ impl ConsumerTask {
         }
     }
 
-    async fn run_loop(&mut self) -> Result<std::convert::Infallible, AttemptError> {
+    async fn run_loop(&mut self) -> Result<!, AttemptError> {
         let store = Arc::clone(&self.store);
         let buffer = Arc::clone(&self.buffer);
         let watch = |path: &ZPathBuf| {

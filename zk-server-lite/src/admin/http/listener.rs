@@ -1,7 +1,6 @@
 //! Accepts HTTP connections and enforces their limits.
 
 use std::cmp::Reverse;
-use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -150,9 +149,8 @@ async fn serve(
         },
     };
     let (router, peer) = (&router, &peer);
-    let service = service_fn(|request| async move {
-        Ok::<_, Infallible>(router.handle(port, peer, request).await)
-    });
+    let service =
+        service_fn(|request| async move { Ok::<_, !>(router.handle(port, peer, request).await) });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(idle_timeout)

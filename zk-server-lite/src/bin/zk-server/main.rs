@@ -141,7 +141,7 @@ impl Arguments {
             Self::command().error(missing, message).exit();
         };
         for (key, _) in &flags {
-            let option = match key.strip_prefix("zookeeper.").unwrap_or(key) {
+            let option = match key.trim_prefix("zookeeper.") {
                 "dataDir" => "--data-dir",
                 "clientPortAddress" if self.bind.is_some() => "--bind",
                 "clientPort" if self.port.is_some() => "--port",

@@ -1,7 +1,5 @@
 //! Encodes replies and connect responses, updates reply statistics, and handles auth packets.
 
-use std::convert::Infallible;
-
 use bytes::{Bytes, BytesMut};
 use zk_proto::frame::{begin_frame, end_frame};
 use zk_proto::jute::{Decode, Encode, Reader};
@@ -90,7 +88,7 @@ impl Clients {
         header: ReplyHeader,
         body: impl FnOnce(&mut BytesMut),
     ) {
-        let Ok(()) = self.try_write_reply::<Infallible>(conn, header, |out| {
+        let Ok(()) = self.try_write_reply::<!>(conn, header, |out| {
             body(out);
             Ok(())
         });

@@ -316,10 +316,10 @@ fn authorize(config: &QuorumSecurity, name: &str, ensemble: &EnsembleConfig) -> 
 }
 
 fn default_realm() -> Option<String> {
-    #[cfg(feature = "kerberos")]
-    return zk_auth::sasl::Rules::default_realm();
-    #[cfg(not(feature = "kerberos"))]
-    None
+    cfg_select! {
+        feature = "kerberos" => zk_auth::sasl::Rules::default_realm(),
+        _ => None,
+    }
 }
 
 async fn start_login(initiator: &Initiator, host: &str) -> io::Result<Started> {

@@ -1,6 +1,5 @@
 //! The replacement for `tls` without the feature, in which configuring TLS is an error.
 
-use std::convert::Infallible;
 use std::io::{self, Write};
 use std::net::IpAddr;
 
@@ -14,7 +13,7 @@ pub(crate) const COMPILED_OUT: &str =
 
 /// Cannot exist. The private field hides that, or the compiler would flag its users as dead code.
 #[derive(Debug, Clone)]
-pub(crate) struct TlsAcceptor(Infallible);
+pub(crate) struct TlsAcceptor(!);
 
 impl TlsAcceptor {
     pub(crate) fn load(security: &SecurityConfig) -> Result<Self, String> {

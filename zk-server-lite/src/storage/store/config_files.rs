@@ -250,7 +250,7 @@ impl ConfigFiles {
 
 fn key(property: &Property) -> &str {
     let key = &property.key;
-    key.strip_prefix("zookeeper.").unwrap_or(key)
+    key.trim_prefix("zookeeper.")
 }
 
 /// Returns the client ports that `line` has an address for.

@@ -1,6 +1,5 @@
 //! The recipes' users, written as the guides advise.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use tests::recipe::LockKind;
@@ -175,7 +174,7 @@ impl Worker {
         // The job ignores its cancellation token, so the selector has to drop it in time.
         let handle = builder.auto_requeue().build()?.spawn(async move |term| {
             worker.work(&worker.path, Some(term.fencing_token())).await;
-            Ok::<_, Infallible>(())
+            Ok::<_, !>(())
         });
         handle.stopped().await
     }

@@ -1,6 +1,5 @@
 //! Checks that work which is spawned as the guide advises never outlives its lock.
 
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -27,7 +26,7 @@ async fn setup(name: &str) -> (RecipeFixture, Client, Client) {
 /// The test's end of a blocking step. The step ends when this is dropped.
 struct Step {
     started: oneshot::Receiver<()>,
-    _running: mpsc::Sender<Infallible>,
+    _running: mpsc::Sender<!>,
 }
 
 fn blocking_step() -> (Step, impl FnOnce() + Send + 'static) {
@@ -250,7 +249,7 @@ async fn next_leader_waits_for_blocking_step_but_not_for_a_forgotten_term() {
     let (terms, mut elected) = tokio::sync::mpsc::unbounded_channel();
     let handle = selector.build().unwrap().spawn(move |term: LeaderTerm| {
         terms.send(term).unwrap();
-        std::future::pending::<Result<(), Infallible>>()
+        std::future::pending::<Result<(), !>>()
     });
     let term = with_timeout(elected.recv()).await.unwrap();
     let (mut step, work) = blocking_step();

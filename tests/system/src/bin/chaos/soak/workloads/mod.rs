@@ -9,7 +9,6 @@
 //! timeout, so a lost wakeup or a lost item stalls the workload, which fails the run.
 
 use std::cell::{Cell, RefCell};
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -213,7 +212,7 @@ impl Workloads {
 
     /// Runs the workloads forever. One that finds a violation reports it and starts over, so that a
     /// long run finds more than the first.
-    pub(super) async fn run(&self) -> Infallible {
+    pub(super) async fn run(&self) -> ! {
         let instances = self
             .instances()
             .map(|(name, workload, lifetime, progress)| {
