@@ -21,7 +21,7 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// when this replica becomes the leader again.
 ///
 /// The bound is `Fn` rather than `AsyncFn`, which can keep the caller from being spawned.
-async fn run_as_leader<F: Future>(
+pub(crate) async fn run_as_leader<F: Future>(
     client: &Client,
     id: &str,
     job: impl Fn(FencingToken) -> F,

@@ -5,38 +5,14 @@ use std::time::Duration;
 
 use tests::recipe_support::{TICK, ok, simulate};
 use tokio::time::sleep;
-use zk_recipes::guard::FencingToken;
 use zk_recipes::leader::LeaderState;
-use zk_recipes::zk_client::Client;
 use zk_recipes::{Error, LeaderLatch};
 
-/// Waits for leadership and runs `job` to completion. If leadership is lost, the job is restarted
-/// when this replica becomes the leader again.
-///
-/// The bound is `Fn` rather than `AsyncFn`, which can keep the caller from being spawned.
-async fn run_as_leader<F: Future>(
-    client: &Client,
-    id: &str,
-    job: impl Fn(FencingToken) -> F,
-) -> Result<F::Output, Error> {
-    // There is no other clone, so a panic of the job drops the latch and leaves the election.
-    let latch = LeaderLatch::builder(client, "/examples/leader-latch")
-        .id(id)
-        .start()?;
-    let output = loop {
-        let term = latch.leadership().await?;
-        // `run` cancels the job before another replica can become the leader.
-        match term.run(job(term.fencing_token())).await {
-            Ok(output) => break output,
-            Err(error) => eprintln!("{id} stopped leading: {error}"),
-        }
-    };
-    // The job has finished, so a failure to leave must not replace its output.
-    if let Err(error) = latch.close().await {
-        eprintln!("{id} is leaving the election in the background: {error}");
-    }
-    Ok(output)
-}
+use self::example::run_as_leader;
+
+#[path = "../../src/bin/leader_latch.rs"]
+#[expect(dead_code, reason = "another test runs the example's `main`")]
+mod example;
 
 #[tokio::test(start_paused = true)]
 async fn job_that_is_canceled_by_an_outage_restarts_with_a_higher_token() {
@@ -62,14 +38,6 @@ async fn job_that_is_canceled_by_an_outage_restarts_with_a_higher_token() {
     let tokens = tokens.into_inner();
     assert_eq!(tokens.len(), 2, "{tokens:?}");
     assert!(tokens[0] < tokens[1], "{tokens:?}");
-}
-
-#[test]
-fn example_matches_this_file() {
-    let mut items = include_str!("../../src/bin/leader_latch.rs").split("\n\n/// ");
-    let item = items.find(|item| item.contains("fn run_as_leader"));
-    let (function, _) = item.unwrap().split_once("\n}\n").unwrap();
-    assert!(include_str!("leader_latch.rs").contains(function));
 }
 
 async fn one_round() -> std::io::Result<()> {
