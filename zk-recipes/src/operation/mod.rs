@@ -46,7 +46,8 @@ pin_project! {
     /// policy](zk_client::retry) gives up. With the default policy, that is after the [connection
     /// timeout](zk_client::ClientBuilder::connection_timeout) of 15 seconds without a server. Use
     /// [`timeout`](Self::timeout) for a tighter bound. Unlike `tokio::time::timeout`, it reports
-    /// whether the operation took effect.
+    /// whether the operation took effect. An operation that writes or syncs treats a read-only
+    /// server like no server.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

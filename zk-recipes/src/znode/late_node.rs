@@ -1,6 +1,6 @@
 //! Deletes the nodes of a create that commits after the client has given up on it.
 //!
-//! See "Late writes" in `docs/sessions.md`.
+//! See "Late writes" in `docs/consistency.md`.
 
 use std::sync::Arc;
 

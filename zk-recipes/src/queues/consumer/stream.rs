@@ -86,7 +86,7 @@ use crate::session::ConnectionMonitor;
 /// [background errors](zk_client::Client::background_errors).
 ///
 /// An at-most-once consumer requeues its undelivered items in the background when it is dropped, or
-/// when its client is closed. [`Client::close`](zk_client::Client::close) waits up to a second for
+/// when its client is closed. [`Client::close`](zk_client::Client::close) waits briefly for
 /// that, and fails otherwise. To receive the items instead, call [`close`](Self::close).
 #[must_use = "the consumer stops when it is dropped"]
 #[doc(alias = "BlockingQueueConsumer")]

@@ -173,7 +173,7 @@ impl<'q> Put<'q> {
     /// task sends buffered items in order, batching many items into each transaction. Call the
     /// queue's `flush` method to wait for the items to be committed and to check for errors.
     /// The task keeps retrying during an outage. [`Client::close`](zk_client::Client::close) waits
-    /// up to a second for buffered items. It fails if any remain, or have failed without a `flush`
+    /// briefly for buffered items. It fails if any remain, or have failed without a `flush`
     /// reporting that. Buffered items are lost if the process exits.
     ///
     /// If a batch's outcome cannot be determined, as when the session expires while it is in
