@@ -44,7 +44,7 @@ pub(crate) struct Liveness {
     /// How many times pending requests have been lost because of a failure, such as connection loss
     /// or session expiry.
     loss_count: AtomicU64,
-    /// How many connections the client has established.
+    /// How many connections to a read-write server the client has established.
     connection_count: AtomicU64,
     /// Whether the server is known to have ended the client's last session. This is set when the
     /// client terminates.

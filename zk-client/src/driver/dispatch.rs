@@ -43,7 +43,7 @@ impl Driver {
                     if state.session_id().is_none() {
                         self.publish_deadlines();
                     }
-                    if state.is_connected() {
+                    if state.is_writable() {
                         self.publisher.liveness.record_connection();
                     }
                 }

@@ -93,6 +93,18 @@ async fn write_that_has_timed_out_is_not_sent_to_the_next_server() {
     assert_eq!(ok(scenario.other.get_data(PATH)).await.data, "old");
 }
 
+#[tokio::test(start_paused = true)]
+async fn write_is_not_done_if_every_connection_was_read_only() {
+    let scenario = Scenario::new().await;
+    scenario.proxy.emulate_read_only(true);
+    let builder = scenario.proxy.builder(LONG_SESSION).allow_read_only();
+    let client = builder.start().unwrap();
+    let barrier = DistributedBarrier::new(&client, PATH).unwrap();
+    let error = fails(barrier.remove().timeout(SETTLE)).await;
+    assert!(is_read_only(&client.state()));
+    assert_unreachable(&error, Outcome::NotDone);
+}
+
 /// The read-only server serves the read that is pipelined behind the refused sync.
 #[tokio::test(start_paused = true)]
 async fn comparison_does_not_use_a_read_from_before_the_wait() {
