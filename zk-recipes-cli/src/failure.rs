@@ -3,8 +3,8 @@
 use std::fmt::Display;
 use std::io::{self, IsTerminal as _, Write};
 
-use zk_client::__private::ErrorExt as _;
-use zk_client::{ErrorCode, ErrorKind, OpCode, Outcome};
+use zk_client::__private::{ClientExt as _, ErrorExt as _};
+use zk_client::{Client, ErrorCode, ErrorKind, OpCode, Outcome, SessionState};
 
 use crate::output::escape;
 
@@ -38,6 +38,8 @@ pub(crate) const EXIT_BROKEN_PIPE: u8 = EXIT_SIGNAL_BASE + 13;
 const SERVERS_SOURCE: &str = "-s or ZK_SERVERS";
 /// The client's description of a server that accepted a connection and then closed it.
 const CLOSED_BY_SERVER: &str = "the server closed the connection";
+/// Part of the client's description of a server that is partitioned from its quorum.
+const READ_ONLY: &str = "is read-only";
 /// Parts of the messages for TLS errors that retrying does not fix.
 const TLS_MISMATCHES: [&str; 6] = [
     "invalid server certificate",
@@ -154,10 +156,23 @@ impl Failure {
         let hint = if reason.contains(CLOSED_BY_SERVER) {
             "a member without a quorum refuses sessions, so run `zk status`; if it is \
                  read-only, --read-only allows stale reads"
+        } else if reason.contains(READ_ONLY) {
+            "run `zk status` to check the other members"
         } else {
             "check the connect string in -s or ZK_SERVERS"
         };
         Self::with_status(EXIT_UNREACHABLE, format!("{reason}; {hint}"))
+    }
+
+    /// Creates a failure for a wait on `path` that has timed out without a read-write server.
+    pub(crate) fn no_server_in_time(client: &Client, path: &str) -> Self {
+        let reason = match client.last_server() {
+            Some(server) if is_read_only(client) => {
+                format!("timed out waiting for a quorum, without which {server} {READ_ONLY}")
+            }
+            _ => "timed out waiting for a server".to_owned(),
+        };
+        Self::unreachable(format!("{path}: {reason}"))
     }
 
     /// Creates a failure that prints no message. Use this if the error was already reported or does
@@ -271,6 +286,11 @@ impl From<io::Error> for Failure {
         }
         Self::new(format!("failed to write output: {error}"))
     }
+}
+
+/// Returns whether `client` is connected to a read-only server.
+pub(crate) fn is_read_only(client: &Client) -> bool {
+    matches!(client.state(), SessionState::Connected { read_only, .. } if read_only)
 }
 
 impl From<zk_client::Error> for Failure {

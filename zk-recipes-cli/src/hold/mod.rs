@@ -53,7 +53,7 @@ use zk_client::Client;
 use zk_recipes::Guard;
 use zk_recipes::guard::{LockState, LossReason};
 
-use crate::failure::{EXIT_LOST, EXIT_NOT_ACQUIRED, Failure, FailureKind};
+use crate::failure::{EXIT_LOST, EXIT_NOT_ACQUIRED, Failure, FailureKind, is_read_only};
 use crate::output::{Output, View, view};
 use crate::session::Session;
 use crate::sys::{ProcessGroup, Signal};
@@ -152,13 +152,7 @@ impl HoldArguments {
 
     /// Returns the error to report when another client holds the resource.
     pub(crate) fn not_acquired_failure(&self, client: &Client, path: &str) -> Failure {
-        let cause = if matches!(
-            client.state(),
-            zk_client::SessionState::Connected {
-                read_only: true,
-                ..
-            }
-        ) {
+        let cause = if is_read_only(client) {
             "the server is read-only because it has no quorum; check the ensemble"
         } else if self.at_once {
             "held by another client; use `explain` to see the holder"
@@ -258,11 +252,7 @@ where
         }
         // Let the pending request fail, because its error lists the servers that were tried.
         let late_result = tokio::time::timeout(ERROR_GRACE_PERIOD, attempt).await;
-        late_result.unwrap_or_else(|_| {
-            Err(Failure::unreachable(format!(
-                "{path}: timed out waiting for a server"
-            )))
-        })
+        late_result.unwrap_or_else(|_| Err(Failure::no_server_in_time(client, path)))
     };
     unless_interrupted(path, signals, acquisition).await
 }

@@ -10,7 +10,7 @@ use zk_recipes::partitions::GroupStatus;
 use super::layout::{Layout, is_uuid};
 use super::scan::Names;
 use super::{child_path, if_readable};
-use crate::failure::Failure;
+use crate::failure::{Failure, is_read_only};
 
 /// The children by which a job and a group are recognized.
 pub(crate) const MARKERS: [&str; 3] = ["control", "assignments", "partition-set"];
@@ -28,6 +28,11 @@ pub(crate) enum Status {
 
 impl Status {
     pub(crate) async fn read(client: &Client, path: &str, layout: Layout) -> Result<Self, Failure> {
+        // A recipe would wait for a read-write server, and so hold up a scan at every job or group.
+        // The client's own sync fails at once.
+        if is_read_only(client) {
+            client.sync(path).await?;
+        }
         if layout == Layout::Partitions {
             return Ok(Self::Partitions(GroupStatus::read(client, path).await?));
         }

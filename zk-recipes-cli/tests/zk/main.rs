@@ -28,6 +28,7 @@ mod nodes;
 mod null_data;
 mod old_releases;
 mod participants;
+mod read_only;
 mod scripts;
 mod search;
 mod sequences;

@@ -60,9 +60,7 @@ impl Barrier {
                 match barrier.wait_timeout(timeout).await {
                     Err(error) if error.is_timed_out() => {}
                     Err(error) if error.is_unreachable() => {
-                        return Err(Failure::unreachable(format!(
-                            "{path}: timed out waiting for a server"
-                        )));
+                        return Err(Failure::no_server_in_time(client, path));
                     }
                     result => return Ok(result?),
                 }

@@ -13,7 +13,7 @@ use zk_recipes::error::ErrorKind;
 use zk_recipes::queues::{Delivery, QueueConsumer};
 
 use super::{GRACE_PERIOD, Kind, QueueSpec, finish_gracefully};
-use crate::failure::{EXIT_LOST, EXIT_NOT_ACQUIRED, Failure, FailureKind};
+use crate::failure::{EXIT_LOST, EXIT_NOT_ACQUIRED, Failure, FailureKind, is_read_only};
 use crate::hold::Signals;
 use crate::output::{Output, view};
 use crate::session::Session;
@@ -73,10 +73,10 @@ impl Take {
                 biased;
                 signal = signals.wait_for_shutdown() => Err(not_taken(format!("interrupted by {signal}"))),
                 item = consumer.next() => Ok(item),
-                () = &mut deadline => Err(if client.state().is_connected() {
+                () = &mut deadline => Err(if client.state().is_connected() && !is_read_only(client) {
                     not_taken("timed out".to_owned()).with_kind(FailureKind::Negative)
                 } else {
-                    Failure::unreachable(format!("{path}: timed out waiting for a server"))
+                    Failure::no_server_in_time(client, path)
                 }),
             };
             let item = match item {
