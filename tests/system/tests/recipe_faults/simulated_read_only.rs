@@ -6,6 +6,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use testkit::proxy::Proxy;
+use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, wait_state};
 use tests::recipe_support::locks::is_read_only;
 use tests::recipe_support::{TICK, assert_unreachable, create, fails, ok, simulate};
@@ -14,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use zk_client::{Client, ErrorCode, OpCode, Outcome};
 use zk_recipes::nodes::PersistentNode;
 use zk_recipes::shared::{SharedCount, SharedValue};
-use zk_recipes::{DistributedBarrier, InterProcessMutex};
+use zk_recipes::{DistributedBarrier, DistributedDoubleBarrier, InterProcessMutex};
 
 const PATH: &str = "/recipe";
 /// Long enough for any call to finish, unless it waits.
@@ -121,6 +122,32 @@ async fn comparison_does_not_use_a_read_from_before_the_wait() {
     scenario.regain_quorum();
     assert!(ok(try_set).await.is_none());
     assert_eq!(ok(scenario.other.get_data(PATH)).await.data, "other");
+}
+
+#[tokio::test(start_paused = true)]
+async fn double_barrier_cleanup_does_not_use_a_listing_from_before_the_wait() {
+    let scenario = Scenario::new().await;
+    let barrier = DistributedDoubleBarrier::new(&scenario.client, PATH, 1).unwrap();
+    let guard = ok(barrier.enter()).await;
+    let proxy = &scenario.proxy;
+    // The cleanup reads `ready` once it has deleted the member's node.
+    let outage = proxy.before_request(OpCode::GET_DATA, 1, async {
+        proxy.emulate_read_only(true);
+        proxy.disconnect_all();
+    });
+    tokio::join!(biased; with_timeout(outage), async { drop(guard) });
+    wait_state(&scenario.client, is_read_only).await;
+    sleep(SETTLE).await;
+
+    // Curator opens a round without changing the parent's version.
+    let ready = format!("{PATH}/ready");
+    let member = format!("{PATH}/00000000-0000-4000-8000-000000000000");
+    ok(scenario.other.delete(&ready)).await;
+    create(&scenario.other, &member, "").await;
+    create(&scenario.other, &ready, "").await;
+    scenario.regain_quorum();
+    sleep(SETTLE).await;
+    assert!(ok(scenario.other.exists(&ready)).await.is_some());
 }
 
 #[tokio::test(start_paused = true)]
