@@ -13,7 +13,7 @@ use super::{child_path, if_readable};
 use crate::failure::{Failure, is_read_only};
 
 /// The children by which a job and a group are recognized.
-pub(crate) const MARKERS: [&str; 3] = ["control", "assignments", "partition-set"];
+pub(crate) const LAYOUT_CHILDREN: [&str; 3] = ["control", "assignments", "partition-set"];
 /// Nodes that exceed these limits belong to something else, and are not read.
 const MAX_CONTROL_BYTES: i32 = 4 << 10;
 const MAX_SHARES: i32 = 10_000;
@@ -47,7 +47,7 @@ impl Status {
 
 /// Returns the layout of `path` if it is a job or a group.
 pub(crate) async fn recognize(client: &Client, path: &str) -> Result<Option<Layout>, Error> {
-    let [control, shares, set] = MARKERS.map(|name| child_path(path, name));
+    let [control, shares, set] = LAYOUT_CHILDREN.map(|name| child_path(path, name));
     if let Some(Some(stat)) = if_readable(client.exists(&control).await)?
         && stat.data_length <= MAX_CONTROL_BYTES
         && let Some(node) = if_readable(client.get_data(&control).await)?

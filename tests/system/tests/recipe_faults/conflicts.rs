@@ -12,9 +12,9 @@ use zk_proto::ZPathBuf;
 use zk_recipes::locks::{InterProcessReadWriteLock, InterProcessSemaphoreV2};
 use zk_recipes::{Error, InterProcessMutex, LeaderLatch, LeaderSelector};
 
-/// Pairs of a node name marker used by Curator or kazoo, and the recipe description expected in the
+/// Pairs of a lock name used by Curator or kazoo, and the recipe description expected in the
 /// error message.
-const RECIPE_MARKERS: [(&str, &str); 6] = [
+const LOCK_NAMES: [(&str, &str); 6] = [
     ("lock-", "a mutex"),
     ("latch-", "a leader latch"),
     ("__READ__", "a read-write lock"),
@@ -24,8 +24,8 @@ const RECIPE_MARKERS: [(&str, &str); 6] = [
 ];
 
 /// Creates a contender node that appears to belong to a different recipe.
-async fn create_foreign_contender(client: &Client, path: &str, marker: &str) -> ZPathBuf {
-    let node = format!("{path}/5f1dc0e7e8f34ac1a2b7a09c2bd2e3b7{marker}");
+async fn create_foreign_contender(client: &Client, path: &str, lock_name: &str) -> ZPathBuf {
+    let node = format!("{path}/5f1dc0e7e8f34ac1a2b7a09c2bd2e3b7{lock_name}");
     let create = client
         .create(node, "")
         .mode(CreateMode::EphemeralSequential);
@@ -48,15 +48,15 @@ async fn acquire_fails_when_another_recipe_uses_path() {
     let kazoo = kazoo.extra_lock_name("__rlock__").build().unwrap();
     let lock = InterProcessReadWriteLock::new(&client, path).unwrap();
     let selector = LeaderSelector::new(&client, path).unwrap();
-    for (marker, kind) in RECIPE_MARKERS {
-        let node = create_foreign_contender(&client, path, marker).await;
+    for (lock_name, kind) in LOCK_NAMES {
+        let node = create_foreign_contender(&client, path, lock_name).await;
         // A rejected contender deletes its node in the background. Wait for the deletion, or the
         // next contender of the same recipe would queue behind that node.
         let assert_rejected = async |error: Error| {
             assert_conflict(&error, node.name().unwrap(), kind);
             fixture.wait_children(&client, 1).await;
         };
-        if marker != "lock-" {
+        if lock_name != "lock-" {
             assert_rejected(fails(mutex.try_acquire()).await).await;
             assert_rejected(fails(mutex.acquire()).await).await;
             assert_rejected(fails(selector.run(async |_| Ok::<_, String>(()))).await).await;
@@ -68,7 +68,7 @@ async fn acquire_fails_when_another_recipe_uses_path() {
         if !kind.contains("kazoo") {
             assert_rejected(fails(kazoo.acquire()).await).await;
         }
-        if marker != "latch-" {
+        if lock_name != "latch-" {
             let latch = LeaderLatch::start(&client, path).unwrap();
             assert_rejected(fails(latch.leadership()).await).await;
         }
@@ -81,8 +81,8 @@ async fn later_conflicting_nodes_do_not_affect_holder_or_waiter() {
     let (fixture, client, other) = setup_pair("later-kinds").await;
     let held = ok(fixture.mutex(&client).acquire()).await;
     let waiting = spawn_queued(&fixture.mutex(&other)).await;
-    for (marker, _) in &RECIPE_MARKERS[1..] {
-        create_foreign_contender(&client, &fixture.path, marker).await;
+    for (lock_name, _) in &LOCK_NAMES[1..] {
+        create_foreign_contender(&client, &fixture.path, lock_name).await;
     }
     let lease = client.create(format!("{}/leases/lease-", fixture.path), "");
     let lease = lease.mode(CreateMode::EphemeralSequential);
@@ -127,8 +127,8 @@ async fn mutex_acquire_fails_while_semaphore_leases_are_held() {
 async fn semaphore_acquire_fails_when_another_recipe_uses_path() {
     let (fixture, client) = setup("semaphore-second").await;
     let semaphore = InterProcessSemaphoreV2::new(&client, &fixture.path, 3).unwrap();
-    for (marker, kind) in RECIPE_MARKERS {
-        let node = create_foreign_contender(&client, &fixture.path, marker).await;
+    for (lock_name, kind) in LOCK_NAMES {
+        let node = create_foreign_contender(&client, &fixture.path, lock_name).await;
         for leases in [1, 2] {
             let error = fails(semaphore.acquire_many(leases)).await;
             assert_conflict(&error, node.name().unwrap(), kind);

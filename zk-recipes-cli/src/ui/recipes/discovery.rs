@@ -131,7 +131,10 @@ impl Discovery {
 async fn sample(client: &Client, listing: &Listing) -> Result<(Option<Layout>, Usage), Error> {
     let Listing { path, names } = listing;
     let mut usage = Usage::default();
-    if status::MARKERS.iter().any(|name| names.contains(name)) {
+    if status::LAYOUT_CHILDREN
+        .iter()
+        .any(|name| names.contains(name))
+    {
         usage.requests += 4;
         if let Some(layout) = status::recognize(client, path).await? {
             return Ok((Some(layout), usage));
