@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use testkit::options::Options;
 use testkit::proxy::{Direction, Proxy, RequestFate};
-use testkit::raw::{RawConnection, Received, create, kill_session};
+use testkit::raw::{RawConnection, Received, create, four_letter, kill_session};
 use testkit::wait::{WAIT_TIMEOUT, blocking};
 use tests::server::TestServer;
 use zk_proto::{ErrorCode, OpCode};
@@ -159,6 +159,15 @@ async fn proxy_can_close_reset_and_refuse_connections() {
     assert!(blocking(move || RawConnection::session(addr, 10_000).is_ok()).await);
     assert_eq!(proxy.accepted(), 4);
     until("all connections are closed", || proxy.open() == 0).await;
+}
+
+#[tokio::test]
+async fn four_letter_word_is_a_connection_but_not_a_handshake() {
+    let (_target, proxy, _connection) = proxied_session().await;
+    let addr = proxy.addr();
+    let reply = blocking(move || four_letter(addr, "srvr")).await.unwrap();
+    assert!(reply.contains("Mode: "), "{reply}");
+    assert_eq!((proxy.accepted(), proxy.handshakes()), (2, 1));
 }
 
 #[tokio::test]

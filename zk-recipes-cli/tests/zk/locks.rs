@@ -155,9 +155,9 @@ async fn brief_disconnect_does_not_interrupt_command() {
     let args = with_script("lock /a", "echo ready; read line; echo $line");
     let mut holder = Process::spawn(zk(proxy.addr(), &args));
     holder.expect_line("ready");
-    let connections = proxy.accepted();
+    let handshakes = proxy.handshakes();
     proxy.disconnect_all();
-    wait_until("the client reconnects", || proxy.accepted() > connections);
+    wait_until("the client reconnects", || proxy.handshakes() > handshakes);
     holder.write_stdin(b"done\n");
     let output = holder.finish();
     output.assert_output(0, "done\n");

@@ -157,7 +157,7 @@ async fn lost_batch_is_neither_skipped_nor_repeated() {
         let mut import = Process::spawn(zk(proxy.addr(), &["import", "/p"]));
         import.write_stdin(export_of(&["", "/0000001999"]).as_bytes());
         import.finish().assert_exit(0, "");
-        assert_eq!(proxy.accepted(), 2);
+        assert_eq!(proxy.handshakes(), 2);
         assert!(proxy.request_count(OpCode::MULTI) <= 21);
         assert_next_number(&fixture, "/p", 2000);
     }

@@ -179,6 +179,7 @@ struct Faults {
     /// The number of requests that match `stall_at` but pass before the stall.
     stall_after: usize,
     accepted: usize,
+    handshakes: usize,
     open: usize,
     requests: Vec<OpCode>,
     largest_reply: usize,
@@ -474,9 +475,18 @@ impl Proxy {
     }
 
     /// Returns the number of connections accepted so far.
+    ///
+    /// To count the reconnects of a `zk` process, use [`handshakes`](Self::handshakes). If its
+    /// session is slow to start, `zk` opens another connection to check for TLS errors.
     #[must_use]
     pub fn accepted(&self) -> usize {
         self.faults().accepted
+    }
+
+    /// Returns the number of connect requests so far. A four-letter word does not send one.
+    #[must_use]
+    pub fn handshakes(&self) -> usize {
+        self.faults().handshakes
     }
 
     /// Returns the number of open connections.

@@ -283,6 +283,7 @@ impl<'a> Connection<'a> {
     }
 
     fn on_connect_request(&self, frame: &Bytes) -> Option<Verdict> {
+        self.shared.faults().handshakes += 1;
         let control = self.shared.control.borrow();
         if control.session_timeout.is_none() && !control.expired {
             return None;

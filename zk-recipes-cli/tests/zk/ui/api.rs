@@ -136,7 +136,7 @@ async fn silent_server_is_reported_before_the_client_gives_up_on_it() {
     console.wait_for("status", |status| status["state"] == "unresponsive");
     proxy.heal();
     console.wait_for("status", |status| status["state"] == "connected");
-    assert_eq!(proxy.accepted(), 1);
+    assert_eq!(proxy.handshakes(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -157,7 +157,8 @@ async fn refresh_that_outlasts_an_outage_does_not_replace_the_locks_with_errors(
 
     proxy.refuse(true);
     proxy.disconnect_at_request(OpCode::GET_CHILDREN2, 1, RequestFate::Delivered);
-    let interrupted = console.wait_for("recipes", |_| proxy.accepted() > 1);
+    let is_disconnected = |_: &Value| console.get("status")["state"] == "disconnected";
+    let interrupted = console.wait_for("recipes", is_disconnected);
     // By then the refresh has given up on some locks, and not yet tried the others.
     let outage_end = age_ms(&interrupted) + 2_500;
     console.wait_for("recipes", |report| age_ms(report) > outage_end);
