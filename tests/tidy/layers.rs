@@ -83,6 +83,7 @@ const RECIPE_LAYERS: &[&str] = &[
     "telemetry",
     "error",
     "format",
+    "debug",
     "sync",
 ];
 

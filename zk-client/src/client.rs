@@ -3,6 +3,7 @@
 //! A `Client` consists of a channel to the session task and a view of the data tree. Its operations
 //! are implemented in `ops`. This module contains no socket or protocol logic.
 
+use std::fmt;
 use std::future::poll_fn;
 use std::sync::{Arc, Weak};
 use std::task::Waker;
@@ -124,14 +125,23 @@ use crate::view::View;
 ///
 /// The data that a read returns shares its allocation with the connection's read buffer (32 KiB or
 /// more). Copy any data that you keep for a long time.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[doc(alias("ZooKeeper", "CuratorFramework", "KazooClient", "ZooKeeperAdmin"))]
 pub struct Client {
     shared: Arc<Shared>,
     view: Arc<View>,
 }
 
-#[derive(Debug)]
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Client")
+            .field("root", &self.view.root())
+            .field("state", &self.state())
+            .finish_non_exhaustive()
+    }
+}
+
+/// This has no `Debug`, which would show the unsent requests of every task.
 pub(crate) struct Shared {
     pub(crate) extensions: Extensions,
     pub(crate) request_queue: RequestSender,

@@ -30,6 +30,7 @@
 //! A watch always receives the event for a change before the client returns any reply that reflects
 //! that change. There is no ordering guarantee between different watches.
 
+use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -78,8 +79,8 @@ pub enum EventKind {
     Closed,
 }
 
-impl std::fmt::Display for EventKind {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl fmt::Display for EventKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Created => "created",
             Self::Deleted => "deleted",
@@ -233,11 +234,18 @@ impl Stream for PersistentWatch {
     }
 }
 
-#[derive(Debug)]
 struct Inner {
     registration: Registration,
     view: Arc<View>,
     path: ZPathBuf,
+}
+
+impl fmt::Debug for Inner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Inner")
+            .field("path", &self.path)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Inner {

@@ -241,6 +241,7 @@ pub mod stream;
 pub mod two_phase_commit;
 
 mod contender;
+mod debug;
 mod job;
 mod line;
 mod session;

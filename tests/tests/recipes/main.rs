@@ -11,6 +11,7 @@ mod barriers;
 mod blocking;
 mod cache;
 mod containers;
+mod debug_output;
 mod discovery;
 mod jobs;
 mod leader;

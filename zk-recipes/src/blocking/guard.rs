@@ -9,6 +9,7 @@ use zk_client::{CloseGuard, Outcome, SessionState};
 use zk_proto::{ZPath, ZPathBuf};
 
 use super::{block_on, wait_for_deletes};
+use crate::debug::debug_fields;
 use crate::error::{Error, ErrorKind, LockError, SHORTER_STEP_HINT};
 use crate::guard::work::RunningWork;
 use crate::guard::{FencingToken, GuardWatcher, LockState};
@@ -52,7 +53,6 @@ use crate::guard::{FencingToken, GuardWatcher, LockState};
 ///     std::thread::spawn(move || guard.release());
 /// }
 /// ```
-#[derive(Debug)]
 #[must_use = "dropping the guard releases a lock immediately; a latch keeps leading, but its work \
               needs the guard to stop in time"]
 pub struct Guard {
@@ -60,6 +60,12 @@ pub struct Guard {
     /// Makes the guard `Sync` but not `Send`.
     _not_send: PhantomData<std::sync::MutexGuard<'static, ()>>,
 }
+
+debug_fields!(Guard, |guard| {
+    path: guard.path(),
+    fencing_token: guard.fencing_token(),
+    state: guard.state()
+});
 
 /// One acquisition, which a thread's nested guards share. The fields are dropped in order.
 #[derive(Debug)]

@@ -10,6 +10,7 @@ use zk_proto::ZPath;
 
 use super::guard::{Guard, Held};
 use super::{block_on, wait_for_deletes};
+use crate::debug::debug_fields;
 use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::{LockState, LossReason};
 use crate::inspect::Participant;
@@ -45,7 +46,7 @@ use crate::sync::Mutex;
 /// latch.close()?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[must_use = "dropping the latch leaves the election"]
 pub struct LeaderLatch {
     inner: crate::leader::LeaderLatch,
@@ -54,6 +55,11 @@ pub struct LeaderLatch {
     client: Client,
     _leave: Arc<LeaveOnDrop>,
 }
+
+debug_fields!(LeaderLatch, |latch| {
+    path: latch.path(),
+    id: latch.id()
+});
 
 /// Leaves the election when the last clone of a latch is dropped.
 #[derive(Debug)]

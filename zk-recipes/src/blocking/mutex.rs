@@ -11,6 +11,7 @@ use zk_proto::ZPath;
 
 use super::block_on;
 use super::guard::{Guard, Held};
+use crate::debug::debug_fields;
 use crate::error::{Error, ErrorKind, LockError};
 use crate::inspect::Participant;
 use crate::locks::MutexBuilder;
@@ -48,13 +49,15 @@ use crate::sync::Mutex;
 /// * A second mutex for the same path is a separate contender, even on the same thread. In Curator,
 ///   waiting for it hangs. Here, `acquire` fails with [`WouldDeadlock`](LockError::WouldDeadlock)
 ///   at once if both use the same client.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct InterProcessMutex {
     inner: crate::locks::InterProcessMutex,
     /// Identifies this mutex and its clones.
     id: Arc<()>,
     client: Client,
 }
+
+debug_fields!(InterProcessMutex, |mutex| { path: mutex.path() });
 
 /// The acquisitions of all of a client's blocking mutexes.
 type Holders = Mutex<Vec<Holder>>;

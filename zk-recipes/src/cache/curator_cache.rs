@@ -6,6 +6,7 @@ use crate::cache::tree_cache::diff::TreeDiff;
 use crate::cache::tree_cache::node::CachedNode;
 use crate::cache::tree_cache::tree::{Entry, Tree};
 use crate::cache::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher};
+use crate::debug::debug_fields;
 use crate::error::Error;
 use crate::operation::Operation;
 use crate::stream::Changes;
@@ -79,13 +80,15 @@ use crate::znode::validate_path;
 /// Clones share the same cache. It runs until it is [closed](Self::close), or until every clone and
 /// [change stream](Self::changes) is dropped. The cache holds a client handle, which keeps the
 /// client open.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[must_use = "the cache stops updating when it is dropped"]
 #[doc(alias("NodeCache", "PathChildrenCache", "TreeCache", "CuratorCacheBridge"))]
 pub struct CuratorCache {
     client: Client,
     cache: TreeCache,
 }
+
+debug_fields!(CuratorCache, |cache| { path: cache.path() });
 
 /// A builder for a [`CuratorCache`].
 ///

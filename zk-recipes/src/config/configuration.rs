@@ -27,6 +27,7 @@ use crate::cache::tree_cache::node::CachedNode;
 use crate::cache::tree_cache::record::Record;
 use crate::cache::tree_cache::tree::Tree;
 use crate::cache::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher};
+use crate::debug::debug_fields;
 use crate::error::{Error, ErrorKind};
 use crate::job::describe;
 use crate::operation::{Operation, WriteFlag};
@@ -132,13 +133,14 @@ const NODE_OVERHEAD_BYTES: usize = 100;
 /// Clones share one background task, which stops when the last clone and the last change stream
 /// are dropped. A configuration holds a handle to its client, and so keeps the client alive.
 #[must_use = "dropping a configuration stops it from tracking changes"]
-#[derive(Debug)]
 pub struct Configuration<T> {
     inner: Arc<Inner>,
     loader: Loader<T>,
     fetch_tx: mpsc::UnboundedSender<FetchReply<T>>,
     published: watch::Receiver<Published<T>>,
 }
+
+debug_fields!(Configuration<T>, |configuration| { path: configuration.path() });
 
 /// A builder for a [`Configuration`], created by [`Configuration::builder`].
 #[derive(Clone, Debug)]

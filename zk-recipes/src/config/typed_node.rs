@@ -9,6 +9,7 @@ use zk_client::{Client, IntoPath};
 use zk_proto::{ZPath, ZPathBuf, Zxid};
 
 use crate::atomic::DistributedAtomicValue;
+use crate::debug::debug_fields;
 use crate::error::{Error, ErrorKind};
 use crate::format::{Format, Json};
 use crate::job::describe;
@@ -65,7 +66,6 @@ use crate::znode::wait_until::NodeWatch;
 /// it counts as missing. Any other format is given the empty data. The server might delete such a
 /// node, so the first write adds a persistent child, as a
 /// [`SharedValue`](crate::shared::SharedValue) does.
-#[derive(Debug)]
 #[doc(alias("ModeledFramework", "VersionedModeledFramework", "ModelSpec", "ZNode"))]
 pub struct TypedNode<T, F = Json> {
     value: DistributedAtomicValue,
@@ -73,6 +73,8 @@ pub struct TypedNode<T, F = Json> {
     format: F,
     value_type: PhantomData<fn() -> T>,
 }
+
+debug_fields!(TypedNode<T, F>, |node| { path: node.value.path() });
 
 impl<T, F: Clone> Clone for TypedNode<T, F> {
     fn clone(&self) -> Self {

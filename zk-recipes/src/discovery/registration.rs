@@ -9,6 +9,7 @@ use serde_json::Value;
 use zk_client::{Client, ZPath, ZPathBuf};
 
 use super::instance::{self, ServiceInstance, ServiceType};
+use crate::debug::debug_fields;
 use crate::error::{Error, ErrorKind};
 use crate::nodes::managed_node::{ManagedNode, NodeKind, NodeState};
 use crate::operation::Operation;
@@ -29,7 +30,6 @@ use crate::stream::Changes;
 /// Dropping the handle unregisters the instance in the background, unless it is
 /// [permanent](ServiceType::Permanent). The registration holds a clone of the client, so the client
 /// is not closed automatically while the registration exists.
-#[derive(Debug)]
 #[must_use = "dropping the registration unregisters the instance"]
 pub struct ServiceRegistration<T = Value> {
     client: Client,
@@ -38,6 +38,8 @@ pub struct ServiceRegistration<T = Value> {
     service_type: ServiceType,
     payload: PhantomData<fn(T)>,
 }
+
+debug_fields!(ServiceRegistration<T>, |registration| { path: registration.node.path() });
 
 impl<T: Serialize> ServiceRegistration<T> {
     /// Starts registering `instance` at `path`. Must be called within a tokio runtime.

@@ -17,6 +17,7 @@ use super::revocations;
 use super::share::{Leader, Share};
 use super::state::LockState;
 use super::watcher::GuardWatcher;
+use crate::debug::debug_fields;
 use crate::error::{Error, ErrorKind, LossReason};
 use crate::operation::Operation;
 use crate::stream::Changes;
@@ -76,7 +77,7 @@ use crate::znode::ANY_VERSION;
 ///
 /// [`release`](Self::release) and [`verify`](Self::verify) panic unless they run in a tokio runtime
 /// that has timers enabled. Dropping a guard does not require a runtime.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[must_use = "dropping the guard releases a lock immediately; a latch keeps leading, but its work \
               needs the guard to stop in time"]
 #[doc(alias = "MutexGuard")]
@@ -84,6 +85,12 @@ use crate::znode::ANY_VERSION;
 pub struct Guard {
     inner: Arc<GuardInner>,
 }
+
+debug_fields!(Guard, |guard| {
+    path: guard.path(),
+    fencing_token: guard.fencing_token(),
+    state: guard.state()
+});
 
 /// A reference to a guard that does not keep the lock held.
 #[derive(Clone, Debug)]

@@ -13,6 +13,7 @@ use zk_client::Outcome;
 #[cfg(doc)]
 use super::ownership::Guard;
 use super::supervisor::{Supervisor, poll_supervised};
+use crate::debug::debug_fields;
 use crate::error::{Error, ErrorKind};
 use crate::job::panic_message;
 
@@ -42,12 +43,13 @@ pub(crate) fn erase(
 /// # Cancellation
 ///
 /// Awaiting `&mut task` is cancel safe.
-#[derive(Debug)]
 #[doc(alias = "JoinHandle")]
 pub struct GuardTask<T> {
     task: Task,
     downcast: fn(AnyValue) -> T,
 }
+
+debug_fields!(GuardTask<T>, |task| { is_finished: task.is_finished() });
 
 impl<T> GuardTask<T> {
     /// Cancels the task. Blocking work that has started runs to completion, and keeps the lock.

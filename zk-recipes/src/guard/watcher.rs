@@ -10,6 +10,7 @@ use super::fencing_token::FencingToken;
 use super::hold_set::HoldSet;
 use super::hold_watcher::HoldWatcher;
 use super::state::{LockState, StopReason, StopWhen};
+use crate::debug::debug_fields;
 use crate::error::{Error, ErrorKind};
 use crate::session::unlimited_retry;
 use crate::stream::Changes;
@@ -36,13 +37,19 @@ use crate::stream::Changes;
 /// assert_eq!(watcher.state(), zk_recipes::guard::LockState::Released);
 /// # Ok(()) }
 /// ```
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct GuardWatcher {
     /// The recipe's path. For a multi-lock, this contains the paths of all its locks.
     path: Arc<str>,
     pub(super) hold_set: HoldSet,
     fence: Arc<Fence>,
 }
+
+debug_fields!(GuardWatcher, |watcher| {
+    path: watcher.path(),
+    fencing_token: watcher.fencing_token(),
+    state: watcher.state()
+});
 
 /// The session and node checks that `fenced_multi` uses to verify that the lock is still held.
 #[derive(Debug)]

@@ -6,6 +6,7 @@ use zk_client::{Client, IntoPath};
 
 use super::layout::{Backlog, Control, Paths, Request, RequestKind, decode, encode};
 use super::rules::accept;
+use crate::debug::debug_fields;
 use crate::error::{Error, ErrorKind, JobError};
 use crate::operation::{Operation, WriteFlag};
 use crate::session::backoff::ConflictBackoff;
@@ -47,11 +48,13 @@ use crate::znode::commit_marker::CommitMarkers;
 /// * [`Request`](ErrorKind::Request) if the server rejects a request, or the [`Operation`] gives
 ///   up. The [outcome](Error::outcome) shows whether it may have taken effect.
 /// * [`Closed`](ErrorKind::Closed) if the client is closed.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct JobControl {
     client: Client,
     paths: Paths,
 }
+
+debug_fields!(JobControl, |control| { path: control.paths.root });
 
 impl JobControl {
     /// Creates a handle for the job at `path` without contacting the server.

@@ -16,6 +16,7 @@ use super::run::Run;
 use super::schedule::Schedule;
 use super::status::JobStatus;
 use crate::cache::CuratorCache;
+use crate::debug::debug_fields;
 use crate::error::{Error, ErrorKind};
 use crate::job::Job;
 use crate::locks::InterProcessMutex;
@@ -60,12 +61,13 @@ const MAX_ID_BYTES: usize = 256;
 /// The replica continues until it is shut down or [stops](Self::stopped) with its client. It
 /// reports failed runs, refused requests and wrong clocks to [`Client::background_errors`].
 /// Dropping this value starts a [shutdown](Self::shutdown) without waiting for it.
-#[derive(Debug)]
 #[must_use = "dropping the job shuts it down"]
 #[doc(alias("cron", "scheduler", "ShedLock"))]
 pub struct ScheduledJob {
     task: RecipeTask,
 }
+
+debug_fields!(ScheduledJob, |job| { path: job.task.path });
 
 impl ScheduledJob {
     /// Returns a builder for the job at `path`.

@@ -10,6 +10,7 @@ use zk_client::ZPathBuf;
 
 use super::candidate::RunWatcher;
 use super::{LeaderSelector, LeaderState};
+use crate::debug::debug_fields;
 use crate::error::{Error, LossReason};
 use crate::operation::{Operation, SHUTDOWN_TIMEOUT, task_result};
 use crate::stream::Changes;
@@ -45,7 +46,7 @@ use crate::stream::Changes;
 /// Clones control the same task. Dropping the last clone starts a graceful
 /// [shutdown](Self::shutdown) without waiting for it. Await the shutdown before the process exits,
 /// or the job is dropped with the runtime and gets no grace period.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[must_use = "dropping the handle shuts the selector down"]
 pub struct LeaderSelectorHandle {
     selector: LeaderSelector,
@@ -54,6 +55,8 @@ pub struct LeaderSelectorHandle {
     /// The task's result, once it has left the election.
     result: watch::Receiver<Option<Result<Unreleased, Error>>>,
 }
+
+debug_fields!(LeaderSelectorHandle, |handle| { selector: handle.selector });
 
 /// The node of a selector's last term, if the server has not confirmed its delete.
 pub(super) type Unreleased = Option<ZPathBuf>;

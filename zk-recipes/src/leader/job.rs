@@ -21,6 +21,7 @@ use zk_client::{Client, Multi, Outcome};
 use super::active_term::ActiveTerm;
 use super::candidate::Candidate;
 use super::term_end::TermEnd;
+use crate::debug::debug_fields;
 use crate::error::{ElectionError, Error, ErrorKind, LossReason};
 use crate::guard::run::Runner;
 use crate::guard::supervisor::{PollWork, Supervisor};
@@ -84,12 +85,17 @@ const WARNING_DIVISOR: u32 = 10;
 ///
 /// The handle can be the job itself, as in `selector.spawn(|term| term.spawn_blocking(compact))`.
 /// An `async` job must await it, because the term ends when the job returns.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct LeaderTerm {
     guard: WeakGuard,
     watcher: GuardWatcher,
     cancellation: CancellationToken,
 }
+
+debug_fields!(LeaderTerm, |term| {
+    watcher: term.watcher,
+    is_cancelled: term.is_cancelled()
+});
 
 impl LeaderTerm {
     /// Returns the term's fencing token, which is greater than any earlier term's token.

@@ -13,6 +13,7 @@ use super::participants;
 use crate::contender::order::{LATCH_NAME, LOCK_NAME, QueueRules, Role};
 use crate::contender::participant::Participant;
 use crate::contender::wait_queue::{QueueOptions, WaitQueue};
+use crate::debug::debug_fields;
 use crate::error::Error;
 use crate::operation::Operation;
 use crate::session::{AttemptError, ConnectionMonitor};
@@ -40,10 +41,12 @@ use crate::znode::{is_unreadable, wait_until};
 /// assert_eq!(leader.id(), "web-3");
 /// # Ok(()) }
 /// ```
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct LeaderObserver {
     queue: Arc<WaitQueue>,
 }
+
+debug_fields!(LeaderObserver, |observer| { path: observer.path() });
 
 impl LeaderObserver {
     /// Creates an observer for the election at `path`, without contacting the server.

@@ -35,6 +35,7 @@ use super::wording::Wording;
 use crate::contender::Acquisition;
 use crate::contender::order::{LOCK_NAME, QueueRules, Role};
 use crate::contender::wait_queue::{QueueOptions, WaitQueue};
+use crate::debug::debug_fields;
 use crate::error::{ElectionError, Error, ErrorKind, LossReason};
 use crate::guard::supervisor::Supervised;
 use crate::guard::{FencingToken, Guard};
@@ -89,11 +90,16 @@ const DEFAULT_MAX_REQUEUE_DELAY: Duration = Duration::from_secs(10);
 /// therefore move what it captures into the job, and `async move |term| ..` works. Changes to a
 /// captured value do not carry over to the next term, so keep shared state behind an `Arc` or a
 /// reference.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct LeaderSelector {
     pub(super) candidate: Arc<Candidate>,
     control: Arc<Control>,
 }
+
+debug_fields!(LeaderSelector, |selector| {
+    path: selector.path(),
+    id: selector.id()
+});
 
 candidate!(LeaderSelector, "this selector");
 

@@ -11,6 +11,7 @@ use futures_util::future::BoxFuture;
 use tokio::task::coop;
 
 use super::lock::{QueueLock, WaitMode};
+use crate::debug::debug_fields;
 use crate::error::Error;
 use crate::guard::Guard;
 use crate::operation::Operation;
@@ -64,7 +65,6 @@ use crate::operation::Operation;
 ///   [`Guard::run`]. Any other call waits for the acquisition, even in the same `with_lock`.
 /// * An acquisition borrows its handle. Methods that share a lock in a field should use nested
 ///   `with_lock` calls instead. To acquire in one method and release in another, keep a [`Guard`].
-#[derive(Debug)]
 #[must_use = "a handle does not hold the lock until `acquire` is called"]
 #[doc(alias("reentrant", "thread"))]
 pub struct LockHandle {
@@ -73,6 +73,11 @@ pub struct LockHandle {
     guard: Option<Guard>,
     count: u64,
 }
+
+debug_fields!(LockHandle, |handle| {
+    path: handle.lock.path(),
+    count: handle.count
+});
 
 impl LockHandle {
     pub(super) fn new(lock: &QueueLock) -> Self {

@@ -20,14 +20,17 @@ use super::section::scoped_locking;
 use super::semaphore::{InterProcessSemaphoreMutex, InterProcessSemaphoreV2};
 use crate::contender::participant::Participant;
 use crate::contender::wait_queue::WaitQueue;
+use crate::debug::debug_fields;
 use crate::error::{Error, ErrorKind};
 use crate::guard::{Guard, LockState};
 use crate::operation::Operation;
 use crate::session::{ConnectionMonitor, WaitTimeout};
 
 /// A lock or semaphore that is part of an [`InterProcessMultiLock`].
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct LockMember(Member);
+
+debug_fields!(LockMember, |member| { path: member.path() });
 
 #[derive(Clone, Debug)]
 enum Member {
@@ -150,12 +153,14 @@ async fn release_partial(held: Guard) -> Result<(), Error> {
 /// only the last one, so do not pass it to a resource protected by one of the other locks.
 /// [`fenced_multi`](Guard::fenced_multi) checks every lock, so it works only if all the locks are
 /// on the same ensemble.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct InterProcessMultiLock {
     members: Arc<[LockMember]>,
     /// The indexes of the members, in acquisition order.
     order: Arc<[usize]>,
 }
+
+debug_fields!(InterProcessMultiLock, |lock| { members: lock.members.len() });
 
 scoped_locking!(InterProcessMultiLock);
 

@@ -9,6 +9,7 @@ use super::handle::LockHandle;
 use super::lock::{QueueLock, acquiring, queueing_options};
 use crate::contender::order::{LOCK_NAME, QueueRules, Role};
 use crate::contender::wait_queue::{QueueOptions, WaitQueue};
+use crate::debug::debug_fields;
 use crate::error::Error;
 use crate::guard::share::LockKind;
 
@@ -131,12 +132,14 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 /// * If the session expires, the contender rejoins at the back of the queue in the new session, or
 ///   fails if [`fail_on_session_loss`](MutexBuilder::fail_on_session_loss) is set.
 /// * If the client is closed, the acquire fails with [`Closed`](crate::error::ErrorKind::Closed).
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[doc(alias = "InterProcessLock")]
 #[doc(alias = "Lock")]
 pub struct InterProcessMutex {
     pub(super) lock: QueueLock,
 }
+
+debug_fields!(InterProcessMutex, |mutex| { path: mutex.path() });
 
 acquiring!(InterProcessMutex, "the lock", "the lock's holders");
 

@@ -11,6 +11,7 @@ use zk_proto::ZPath;
 use super::lock::{QueueLock, acquiring, queueing_options};
 use crate::contender::order::{QueueRules, READER_NAME, Role, WRITER_NAME};
 use crate::contender::wait_queue::{QueueOptions, WaitQueue};
+use crate::debug::debug_fields;
 use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::Guard;
 use crate::guard::share::LockKind;
@@ -68,7 +69,7 @@ use crate::operation::Operation;
 /// different tokens. A resource that accepts only the highest token it has seen would therefore
 /// reject an earlier reader that still holds the lock. Readers that need to write should use
 /// [`fenced_multi`](Guard::fenced_multi) instead.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[doc(alias = "ReadLock")]
 #[doc(alias = "WriteLock")]
 pub struct InterProcessReadWriteLock {
@@ -76,21 +77,27 @@ pub struct InterProcessReadWriteLock {
     write: WriteLock,
 }
 
+debug_fields!(InterProcessReadWriteLock, |lock| { path: lock.path() });
+
 /// The shared side of an [`InterProcessReadWriteLock`].
 ///
 /// Returned by [`read_lock`](InterProcessReadWriteLock::read_lock).
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct ReadLock {
     pub(super) lock: QueueLock,
 }
 
+debug_fields!(ReadLock, |lock| { path: lock.path() });
+
 /// The exclusive side of an [`InterProcessReadWriteLock`].
 ///
 /// Returned by [`write_lock`](InterProcessReadWriteLock::write_lock).
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct WriteLock {
     pub(super) lock: QueueLock,
 }
+
+debug_fields!(WriteLock, |lock| { path: lock.path() });
 
 acquiring!(ReadLock, "the lock", "the lock's holders");
 acquiring!(WriteLock, "the lock", "the lock's holders");

@@ -10,6 +10,7 @@ use zk_client::{Client, IntoPath};
 use super::leases::{LeaseCount, Semaphore};
 use super::lock::{acquiring, queueing_options};
 use crate::contender::wait_queue::QueueOptions;
+use crate::debug::debug_fields;
 use crate::error::Error;
 use crate::guard::Guard;
 
@@ -58,11 +59,13 @@ use crate::guard::Guard;
 /// Clones refer to the same semaphore instance. The semaphore handles ACLs and session loss in the
 /// same way as [`InterProcessMutex`](crate::InterProcessMutex). Leases are not reentrant, but a
 /// [`Guard`] can be cloned.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[doc(alias = "Semaphore")]
 pub struct InterProcessSemaphoreV2 {
     pub(super) lock: Arc<Semaphore>,
 }
+
+debug_fields!(InterProcessSemaphoreV2, |semaphore| { path: semaphore.path() });
 
 acquiring!(InterProcessSemaphoreV2, "a lease", "the lease holders");
 
@@ -180,10 +183,12 @@ impl InterProcessSemaphoreV2 {
 /// guard.release().await?;
 /// # Ok(()) }
 /// ```
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct InterProcessSemaphoreMutex {
     pub(super) lock: Arc<Semaphore>,
 }
+
+debug_fields!(InterProcessSemaphoreMutex, |mutex| { path: mutex.path() });
 
 acquiring!(InterProcessSemaphoreMutex, "the lock", "the lock's holders");
 

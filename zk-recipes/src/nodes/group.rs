@@ -9,6 +9,7 @@ use super::managed_node::{ManagedNode, NodeKind, NodeState};
 use crate::cache::parsed_children::{ParsedChildren, Subscriber, partition};
 use crate::cache::snapshot::Snapshot;
 use crate::cache::tree_cache::node::CachedNode;
+use crate::debug::debug_fields;
 use crate::error::Error;
 use crate::operation::Operation;
 use crate::session::with_unlimited_retry;
@@ -206,12 +207,13 @@ async fn next_change((group, subscriber): Source) -> (Result<GroupChange, Error>
 ///
 /// When this value is dropped, the member leaves the group in the background. The value holds a
 /// client handle, which keeps the client open.
-#[derive(Debug)]
 #[must_use = "the member leaves the group when it is dropped"]
 pub struct GroupMember {
     group: Group,
     node: ManagedNode,
 }
+
+debug_fields!(GroupMember, |member| { path: member.node.path() });
 
 impl GroupMember {
     /// Joins the group at `path` as `id`, publishing `data` to other clients.

@@ -3,6 +3,7 @@
 use zk_client::{Client, IntoData, IntoPath, ZPath};
 
 use super::managed_node::{ManagedNode, NodeKind, NodeState};
+use crate::debug::debug_fields;
 use crate::error::Error;
 use crate::operation::Operation;
 use crate::stream::Changes;
@@ -54,12 +55,13 @@ use crate::znode::validate_path;
 ///
 /// Dropping this value deletes the node in the background. The value holds a client handle, which
 /// keeps the client open.
-#[derive(Debug)]
 #[must_use = "the node is deleted when this value is dropped"]
 #[doc(alias = "PersistentEphemeralNode")]
 pub struct PersistentNode {
     node: ManagedNode,
 }
+
+debug_fields!(PersistentNode, |node| { path: node.path() });
 
 /// A builder for a [`PersistentNode`].
 ///

@@ -5,6 +5,7 @@ use std::time::Duration;
 use zk_client::{Client, IntoData, IntoPath, ZPath};
 
 use super::managed_node::{ManagedNode, NodeKind, NodeState};
+use crate::debug::debug_fields;
 use crate::error::Error;
 use crate::operation::Operation;
 use crate::stream::Changes;
@@ -36,11 +37,12 @@ use crate::znode::validate_path;
 ///
 /// TTL nodes require `extendedTypesEnabled` on the server. Without it, the server rejects the node
 /// and [`wait_created`](Self::wait_created) returns an error.
-#[derive(Debug)]
 #[must_use = "the node expires after this value is dropped"]
 pub struct PersistentTtlNode {
     node: ManagedNode,
 }
+
+debug_fields!(PersistentTtlNode, |node| { path: node.path() });
 
 impl PersistentTtlNode {
     /// Starts maintaining a node at `path` with the given data and TTL.

@@ -2,6 +2,7 @@
 
 use tokio_util::sync::CancellationToken;
 
+use crate::debug::debug_fields;
 use crate::guard::{FencingToken, Guard};
 
 /// The ownership of one partition, which a [`Partitioner`](super::Partitioner) passes to its task.
@@ -23,12 +24,16 @@ use crate::guard::{FencingToken, Guard};
 ///     Ok(())
 /// }
 /// ```
-#[derive(Debug)]
 pub struct Partition {
     pub(super) name: String,
     pub(super) guard: Guard,
     pub(super) cancellation: CancellationToken,
 }
+
+debug_fields!(Partition, |partition| {
+    name: partition.name,
+    guard: partition.guard
+});
 
 impl Partition {
     /// Returns the partition's name.

@@ -16,6 +16,7 @@ use super::member::Member;
 use super::partition::Partition;
 use super::status::GroupStatus;
 use crate::cache::CuratorCache;
+use crate::debug::debug_fields;
 #[cfg(doc)]
 use crate::error::PartitionError;
 use crate::error::{Error, ErrorKind, LossReason};
@@ -70,7 +71,6 @@ const MAX_ID_BYTES: usize = 256;
 /// expiry. It reports failed tasks and refused requests to [`Client::background_errors`]. Dropping
 /// this value starts a [shutdown](Self::shutdown) without waiting for it. On an unsupported
 /// server, the member stops at once, and `shutdown` returns the reason.
-#[derive(Debug)]
 #[must_use = "dropping the partitioner shuts it down"]
 #[doc(alias("SetPartitioner", "sharding"))]
 pub struct Partitioner {
@@ -78,6 +78,8 @@ pub struct Partitioner {
     joined: watch::Receiver<Option<Result<(), Error>>>,
     task: RecipeTask,
 }
+
+debug_fields!(Partitioner, |partitioner| { path: partitioner.task.path });
 
 impl Partitioner {
     /// Returns a builder for a member of the group at `path` that can run `partitions`.

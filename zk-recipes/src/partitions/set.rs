@@ -5,6 +5,7 @@ use zk_client::{Client, IntoPath};
 
 use super::balance::Names;
 use super::layout::{Paths, Report, decode, encode_list, member_id, split_member};
+use crate::debug::debug_fields;
 use crate::error::{Error, ErrorKind, PartitionError};
 use crate::operation::{Operation, WriteFlag};
 use crate::session::backoff::ConflictBackoff;
@@ -40,11 +41,13 @@ use crate::znode::{check_unused, read_readable_children};
 /// * [`Request`](ErrorKind::Request) if the server rejects a request, or the [`Operation`] gives
 ///   up. The [outcome](Error::outcome) shows whether it may have taken effect.
 /// * [`Closed`](ErrorKind::Closed) if the client is closed.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct PartitionSet {
     client: Client,
     paths: Paths,
 }
+
+debug_fields!(PartitionSet, |set| { path: set.paths.root });
 
 #[derive(Clone, Copy, PartialEq)]
 enum Change {

@@ -15,6 +15,7 @@ use zk_client::{Client, IntoData, IntoPath, ZPath};
 use super::record::{MAX_TIMEOUT, Record, TransactionDecision, Vote};
 use super::rules::Event;
 use super::store::{LostReplies, TransactionKey, TransactionStore};
+use crate::debug::debug_fields;
 use crate::error::{Error, ErrorKind, TransactionError};
 use crate::operation::resumable::Resumable;
 use crate::operation::{Operation, WriteFlag};
@@ -72,12 +73,14 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The version of `<path>/transactions` is used to fence off old coordinators. Stop all
 /// coordinators before deleting that node. Deleting it resets the version, which can allow an old
 /// coordinator to start transactions again.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[doc(alias = "two-phase commit")]
 pub struct TransactionCoordinator {
     store: TransactionStore,
     term: Term,
 }
+
+debug_fields!(TransactionCoordinator, |coordinator| { path: coordinator.path() });
 
 /// The coordinator's term number.
 ///
@@ -88,7 +91,7 @@ pub struct TransactionCoordinator {
 type Term = Arc<Mutex<Option<i32>>>;
 
 /// A builder for a [`Transaction`], returned by [`TransactionCoordinator::begin`].
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[must_use = "the transaction does not start until `start` is called"]
 pub struct TransactionBuilder {
     store: TransactionStore,
@@ -98,10 +101,15 @@ pub struct TransactionBuilder {
     participants: Vec<(String, Bytes)>,
 }
 
+debug_fields!(TransactionBuilder, |builder| {
+    id: builder.id,
+    timeout: builder.timeout
+});
+
 /// The coordinator's handle to a transaction.
 ///
 /// Dropping the handle has no effect on the transaction.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Transaction {
     store: TransactionStore,
     key: TransactionKey,
@@ -111,6 +119,8 @@ pub struct Transaction {
     decision: Resumable<Result<TransactionDecision, Error>>,
     applied: Resumable<Result<(), Error>>,
 }
+
+debug_fields!(Transaction, |transaction| { id: transaction.id() });
 
 impl TransactionCoordinator {
     /// Creates a coordinator for the transactions under `path` without contacting the server.

@@ -23,6 +23,7 @@ use crate::cache::tree_cache::diff::TreeDiff;
 use crate::cache::tree_cache::node::CachedNode;
 use crate::cache::tree_cache::tree::Tree;
 use crate::cache::tree_cache::{CacheScope, CacheState, TreeCache, TreeCacheWatcher};
+use crate::debug::debug_fields;
 use crate::error::Error;
 #[cfg(doc)]
 use crate::error::ErrorKind;
@@ -137,22 +138,29 @@ pub enum TransactionTask {
 /// A request for a participant to vote on a transaction.
 ///
 /// If the participant does not vote before the timeout, the transaction aborts.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[must_use = "the transaction is blocked until this participant votes or the timeout expires"]
 pub struct VoteRequest {
     participation: Participation,
 }
 
+debug_fields!(VoteRequest, |request| { id: request.id() });
+
 /// A transaction that has been committed or aborted. The participant must now apply that decision.
 ///
 /// The decision is delivered again after a restart unless it was [marked as
 /// applied](Self::mark_applied).
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[must_use = "the decision stays pending until `mark_applied` is called"]
 pub struct DecidedTransaction {
     participation: Participation,
     decision: TransactionDecision,
 }
+
+debug_fields!(DecidedTransaction, |transaction| {
+    id: transaction.id(),
+    decision: transaction.decision
+});
 
 /// One participant's view of a transaction.
 #[derive(Clone, Debug)]

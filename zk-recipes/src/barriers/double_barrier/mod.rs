@@ -37,6 +37,7 @@ use zk_proto::Stat;
 
 use super::{NO_MEMBERS_MESSAGE, read_readable};
 use crate::contender::participant::Participant;
+use crate::debug::debug_fields;
 use crate::error::{Error, ErrorKind};
 use crate::operation::Operation;
 use crate::session::{ConnectionMonitor, WaitTimeout, with_unlimited_retry};
@@ -82,7 +83,7 @@ const READY_NODE: &str = "ready";
 /// `ready` node of a later round. To guarantee this, the member that opens a round increments the
 /// version of `<path>` by rewriting its data. If a Curator client opens the round, or `<path>` is
 /// not writable, a delete that is already in flight can still remove the new `ready` node.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[doc(alias = "DoubleBarrier")]
 pub struct DistributedDoubleBarrier {
     /// A client that retries indefinitely while disconnected.
@@ -92,6 +93,11 @@ pub struct DistributedDoubleBarrier {
     path: ZPathBuf,
     members: usize,
 }
+
+debug_fields!(DistributedDoubleBarrier, |barrier| {
+    path: barrier.path(),
+    members: barrier.members
+});
 
 impl DistributedDoubleBarrier {
     /// Creates a barrier at `path` for the given number of members, without contacting the server.
@@ -288,7 +294,6 @@ fn find_entered_member<'m>(members: &'m ChildMap, ready: &Stat) -> Option<&'m st
 ///
 /// Dropping the guard removes the member from the barrier in the background, without waiting for
 /// the other members.
-#[derive(Debug)]
 #[must_use = "dropping the guard removes the member from the barrier immediately"]
 pub struct DoubleBarrierGuard {
     barrier: DistributedDoubleBarrier,
@@ -297,6 +302,8 @@ pub struct DoubleBarrierGuard {
     /// Whether this member may be the last of a round, and has not seen to the deletion of `ready`.
     needs_cleanup: bool,
 }
+
+debug_fields!(DoubleBarrierGuard, |guard| { path: guard.node.path() });
 
 impl DoubleBarrierGuard {
     /// Leaves the barrier, waiting until all other current members have left too.

@@ -716,7 +716,6 @@ impl<T> fmt::Debug for Delivery<T> {
         f.debug_struct("Delivery")
             .field("node", &self.node())
             .field("attempt", &self.attempt())
-            .field("data", &self.receipt.data)
             .finish_non_exhaustive()
     }
 }
