@@ -7,7 +7,7 @@ use tokio::task::JoinSet;
 use uuid::Uuid;
 use zk_proto::{ZPath, ZPathBuf};
 
-use super::queue::{Cleanup, Job, PendingJob, closes_connection, is_retryable};
+use super::queue::{Cleanup, Job, PendingJob, Progress, closes_connection, is_retryable};
 use crate::__private::ClientExt as _;
 use crate::client::{Client, WeakClient};
 use crate::error::{Error, ErrorKind};
@@ -108,8 +108,10 @@ async fn run_job(mut pending: PendingJob, client: WeakClient) {
         let bare = strong.bare_view();
         let on_submitted = async {
             // The other jobs that have a ticket must first search for their node.
-            if let (Job::Delete { .. }, Some(ticket)) = (job, &pending.ticket) {
-                ticket.on_submitted();
+            if let (Job::Delete { .. }, Some(ticket)) = (job, &pending.ticket)
+                && failures == 0
+            {
+                ticket.set_progress(Progress::Submitted);
             }
         };
         let attempt = async { tokio::join!(biased; attempt(&bare, job), on_submitted).0 };
@@ -153,6 +155,10 @@ async fn run_job(mut pending: PendingJob, client: WeakClient) {
             ),
         }
         drop((bare, strong));
+        // From now on, a create waits until the delete is done, or it could queue behind the node.
+        if let Some(ticket) = &pending.ticket {
+            ticket.set_progress(Progress::Queued);
+        }
         // The first retry is sent as soon as the client is connected. Later ones back off to avoid
         // hammering the server.
         if failures > 0 {
