@@ -1,14 +1,24 @@
 //! Waiting in a lock's [line](crate::line), so that the wait ends as it would on the server.
 //!
-//! Every waiter on the server lists all the others, so a long queue there stops granting. Only the
-//! first call of a line therefore has a node, and keeps its turn for as long as that node.
+//! Every waiter on the server lists all the others, so a long queue there stops granting. Only a
+//! call at the front of a line therefore has a node, and keeps its turn for as long as that node.
+
+use std::time::Duration;
 
 use crate::contender::wait_queue::WaitQueue;
 use crate::line::{SharedLine, Turn};
 use crate::session::{AttemptError, ConnectionMonitor, WaitTimeout};
 
+/// How long a call that has timed out waits for the node of the first, which nobody may be polling.
+const NODE_TIMEOUT: Duration = Duration::from_secs(1);
+
 impl WaitQueue {
-    /// Waits until the caller may create a node. Returns `None` if `give_up` completes first.
+    /// Goes to the back of the client's line for this queue.
+    pub(crate) fn join_line(&self) -> Turn {
+        SharedLine::of_lock(&self.client, self.path(), self.rules.lock_name()).join()
+    }
+
+    /// Waits until the caller may create a node. Returns `false` if `give_up` completes first.
     ///
     /// `give_up` is polled only if the caller has to wait for another call.
     ///
@@ -17,40 +27,47 @@ impl WaitQueue {
     /// Cancel safe if `give_up` is.
     pub(crate) async fn wait_in_line<E: From<AttemptError>>(
         &self,
+        turn: &Turn,
         give_up: impl Future<Output = Result<(), E>>,
-    ) -> Result<Option<Turn>, E> {
-        let turn = SharedLine::of_lock(&self.client, self.path(), self.rules.lock_name()).join();
-        if turn.is_first() {
+    ) -> Result<bool, E> {
+        if turn.is_at_front() {
             self.follow_deletes().await;
-            return Ok(Some(turn));
+            return Ok(true);
         }
         let wait = async {
             tokio::select! {
                 biased;
-                () = turn.wait_first() => {}
+                () = turn.wait_front() => {}
                 gave_up = give_up => return gave_up.map(|()| false),
             }
             self.follow_deletes().await;
             Ok(true)
         };
-        let is_first = tokio::select! {
+        tokio::select! {
             biased;
             // This comes first, because the same event ends the turns of the calls ahead.
-            error = self.session_failure() => return Err(error.into()),
-            is_first = wait => is_first?,
-        };
-        Ok(is_first.then_some(turn))
+            error = self.session_failure() => Err(error.into()),
+            is_at_front = wait => is_at_front,
+        }
     }
 
-    /// Waits until `timeout` has expired and the server has replied since.
+    /// Waits until `timeout` has expired, the line has contended, and the server has replied since.
     ///
-    /// Without a reply, the tasks ahead may be stuck in an outage rather than behind a holder.
+    /// While the first call has no node, the lock may be free, and the caller could go on to take
+    /// the read lock ahead of it. Without a reply, the tasks ahead may be stuck in an outage rather
+    /// than behind a holder.
     ///
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub(crate) async fn wait_timed_out(&self, timeout: &WaitTimeout) -> Result<(), AttemptError> {
+    pub(crate) async fn wait_timed_out(
+        &self,
+        turn: &Turn,
+        timeout: &WaitTimeout,
+    ) -> Result<(), AttemptError> {
         timeout.expired().await;
+        // Either way, the caller is blocked by an earlier call.
+        let _ = tokio::time::timeout(NODE_TIMEOUT, turn.wait_contended()).await;
         self.client.exists(self.path()).send().await?;
         Ok(())
     }

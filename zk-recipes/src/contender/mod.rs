@@ -62,6 +62,7 @@ use crate::guard::LockState;
 use crate::guard::hold::Hold;
 use crate::guard::hold_task::LastRead;
 use crate::guard::revocations::VersionedData;
+use crate::line::SharedLine;
 use crate::session::{AttemptError, ConnectionMonitor, WaitTimeout};
 use crate::znode::is_unreadable;
 use crate::znode::owned_node::{OwnedNode, is_same_node};
@@ -70,6 +71,8 @@ use crate::znode::owned_node::{OwnedNode, is_same_node};
 /// several times.
 pub(crate) struct Acquisition {
     queue: Arc<WaitQueue>,
+    /// See [`Contender::line`].
+    line: Option<Arc<SharedLine>>,
     contender: Option<Contender>,
     /// The in-flight request that creates the contender's node. It is stored here so that it
     /// survives cancellation, and so that `leave` can wait for it to complete.
@@ -80,6 +83,7 @@ impl Acquisition {
     pub(crate) fn new(queue: &Arc<WaitQueue>) -> Self {
         Self {
             queue: Arc::clone(queue),
+            line: None,
             contender: None,
             pending: None,
         }
@@ -125,6 +129,7 @@ impl Acquisition {
         let created = pending.await;
         self.pending = None;
         let mut contender = created?;
+        contender.line = self.line.clone();
         if is_resumed {
             // The replies may have arrived long ago, so they do not prove that the node exists.
             contender.discard_prefetched();
@@ -310,16 +315,21 @@ pub(crate) async fn downgrade(
 /// Joins `queue` and waits until the lock is acquired. Leaves the queue and returns `None` if other
 /// contenders block the attempt until `timeout` expires.
 ///
-/// Rejoins the queue if the node is lost. The caller must bound the wait for a connection.
+/// Rejoins the queue if the node is lost. The caller must bound the wait for a connection, and be
+/// at the front of `line`.
 ///
 /// # Cancellation
 ///
 /// Cancel safe, as is [`try_acquire`]. The contender's node is deleted in the background.
 pub(crate) async fn acquire(
     queue: &Arc<WaitQueue>,
+    line: Option<Arc<SharedLine>>,
     timeout: &WaitTimeout,
 ) -> Result<Option<Hold>, AttemptError> {
-    let mut acquisition = Acquisition::new(queue);
+    let mut acquisition = Acquisition {
+        line,
+        ..Acquisition::new(queue)
+    };
     let hold = loop {
         match acquisition.acquire_once(timeout).await {
             Ok(hold) => break hold,
@@ -336,13 +346,19 @@ pub(crate) async fn acquire(
 
 /// Tries to acquire the lock without waiting for other contenders. Returns `None` if one of them
 /// blocks the attempt.
-pub(crate) async fn try_acquire(queue: &Arc<WaitQueue>) -> Result<Option<Hold>, AttemptError> {
+pub(crate) async fn try_acquire(
+    queue: &Arc<WaitQueue>,
+    line: Option<Arc<SharedLine>>,
+) -> Result<Option<Hold>, AttemptError> {
     queue.flush_deletes().await;
     // Check first, to avoid creating and deleting a node when the lock is contended.
     if queue.would_block().await? {
+        if let Some(line) = line {
+            line.on_contended();
+        }
         return Ok(None);
     }
-    acquire(queue, &WaitTimeout::new(Duration::ZERO)).await
+    acquire(queue, line, &WaitTimeout::new(Duration::ZERO)).await
 }
 
 /// A participant in the queue for a lock, lease or leadership. Dropping it deletes its node from
@@ -350,6 +366,8 @@ pub(crate) async fn try_acquire(queue: &Arc<WaitQueue>) -> Result<Option<Hold>, 
 #[derive(Debug)]
 pub(crate) struct Contender {
     queue: Arc<WaitQueue>,
+    /// The line of a mutex or a write lock, which learns what this contender finds in the queue.
+    line: Option<Arc<SharedLine>>,
     connection: ConnectionMonitor,
     node: OwnedNode,
     last_read: LastRead,
@@ -391,6 +409,7 @@ impl Contender {
         czxids.insert(node.name(), node.stat().czxid);
         Ok(Self {
             queue: Arc::clone(queue),
+            line: None,
             connection,
             node,
             last_read: LastRead {
@@ -514,6 +533,12 @@ impl Contender {
             self.lease_nodes = listing.lease_nodes;
             let mut children = listing.children;
             self.check_for_other_recipes(&children).await?;
+            if let Some(line) = &self.line {
+                line.on_contended();
+                if children.iter().any(|name| self.queue.rules.is_reader(name)) {
+                    line.on_reader_seen();
+                }
+            }
 
             let queue = &self.queue;
             // This repeats only after the sequence counter has overflowed, when ordering the

@@ -302,6 +302,12 @@ impl QueueRules {
         self.parse(name).is_some()
     }
 
+    /// Returns whether the child `name` is a contender that can share the lock.
+    pub(crate) fn is_reader(&self, name: &str) -> bool {
+        let mut shared = self.roles().filter(|role| role.is_shared);
+        shared.any(|role| split_name(name, &role.lock_name).is_some())
+    }
+
     /// Returns whether any of `children` would block a new contender from this client.
     pub(crate) fn would_block<'c>(&self, children: impl IntoIterator<Item = &'c str>) -> bool {
         children

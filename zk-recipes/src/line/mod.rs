@@ -1,7 +1,7 @@
 //! The lines in which the calls of one client wait in memory, for a lock or to update a value.
 //!
-//! Only the first call of a line sends requests. [`rules`] decides which that is, and [`registry`]
-//! finds the line of a lock.
+//! Only the calls at the front of a line send requests. [`rules`] decides which those are, and
+//! [`registry`] finds the line of a lock.
 
 mod registry;
 mod rules;
@@ -11,6 +11,8 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 
+use tokio::sync::Notify;
+
 use self::registry::Registration;
 use self::rules::{CallId, Line};
 use crate::sync::Mutex;
@@ -19,6 +21,8 @@ use crate::sync::Mutex;
 #[derive(Debug, Default)]
 pub(crate) struct SharedLine {
     state: Mutex<State>,
+    /// Notified when [`Line::has_contended`] becomes true.
+    contended: Notify,
     _registration: Option<Registration>,
 }
 
@@ -26,6 +30,12 @@ pub(crate) struct SharedLine {
 struct State {
     line: Line,
     wakers: BTreeMap<CallId, Waker>,
+}
+
+impl State {
+    fn is_at_front(&self, call: CallId) -> bool {
+        self.line.front().any(|other| other == call)
+    }
 }
 
 impl SharedLine {
@@ -38,6 +48,33 @@ impl SharedLine {
             is_served: false,
             may_promote: false,
         }
+    }
+
+    /// Records that a call in this line has had a node, or has seen one that blocks it.
+    pub(crate) fn on_contended(&self) {
+        let mut state = self.state.lock();
+        if !state.line.has_contended() {
+            state.line.on_contended();
+            drop(state);
+            self.contended.notify_waiters();
+        }
+    }
+
+    /// Records that a writer in this line has seen a reader's node.
+    pub(crate) fn on_reader_seen(&self) {
+        self.update(|state| state.line.on_reader_seen());
+    }
+
+    /// Applies `change`, and wakes the calls that it has brought to the front.
+    fn update(&self, change: impl FnOnce(&mut State)) {
+        let mut state = self.state.lock();
+        change(&mut state);
+        let State { line, wakers } = &mut *state;
+        let front = line.front().filter_map(|call| wakers.remove(&call));
+        let front: Vec<_> = front.collect();
+        // A waker can run any code, including this.
+        drop(state);
+        front.into_iter().for_each(Waker::wake);
     }
 }
 
@@ -52,20 +89,28 @@ pub(crate) struct Turn {
 }
 
 impl Turn {
-    pub(crate) fn is_first(&self) -> bool {
-        self.line.state.lock().line.first() == self.call
+    pub(crate) fn line(&self) -> &Arc<SharedLine> {
+        &self.line
     }
 
-    /// Waits until the call is first, which it then remains until it leaves.
+    fn call(&self) -> CallId {
+        self.call.expect("the call has not left")
+    }
+
+    pub(crate) fn is_at_front(&self) -> bool {
+        self.line.state.lock().is_at_front(self.call())
+    }
+
+    /// Waits until the call is at the front, where it may send requests until it leaves.
     ///
     /// # Cancellation
     ///
     /// Cancel safe.
-    pub(crate) async fn wait_first(&self) {
-        let call = self.call.expect("the call has not left");
+    pub(crate) async fn wait_front(&self) {
+        let call = self.call();
         poll_fn(|cx| {
             let mut state = self.line.state.lock();
-            if state.line.first() == Some(call) {
+            if state.is_at_front(call) {
                 return Poll::Ready(());
             }
             let _replaced = state.wakers.insert(call, cx.waker().clone());
@@ -75,16 +120,30 @@ impl Turn {
         .await;
     }
 
-    /// Records that the first call has got what it waited for.
+    /// Waits until a call in the line has [contended](SharedLine::on_contended).
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub(crate) async fn wait_contended(&self) {
+        // This receives every later notification, also before it is polled.
+        let contended = self.line.contended.notified();
+        let has_contended = self.line.state.lock().line.has_contended();
+        if !has_contended {
+            contended.await;
+        }
+    }
+
+    /// Records that the call has got what it waited for.
     pub(crate) fn on_served(&mut self) {
         self.is_served = true;
-        self.may_promote = self.line.state.lock().line.may_first_promote();
+        self.may_promote = self.line.state.lock().line.may_promote(self.call());
     }
 
     /// Records that a served call has dropped its work unfinished. The call may have left by then.
     pub(crate) fn on_work_abandoned(&mut self) {
         if std::mem::take(&mut self.may_promote) {
-            self.line.state.lock().line.promote_last();
+            self.line.update(|state| state.line.promote_last());
         }
     }
 
@@ -93,20 +152,16 @@ impl Turn {
         let Some(call) = self.call.take() else {
             return;
         };
-        let mut state = self.line.state.lock();
-        if self.is_served {
-            state.line.finish(call);
-        } else {
-            state.line.give_up(call);
-        }
-        let _own = state.wakers.remove(&call);
-        let first = state.line.first();
-        let next = first.and_then(|first| state.wakers.remove(&first));
-        // A waker can run any code, including this.
-        drop(state);
-        if let Some(next) = next {
-            next.wake();
-        }
+        // Dropping a waker can run any code too, so it outlives the lock.
+        let mut _own_waker = None;
+        self.line.update(|state| {
+            if self.is_served {
+                state.line.finish(call);
+            } else {
+                state.line.give_up(call);
+            }
+            _own_waker = state.wakers.remove(&call);
+        });
     }
 }
 

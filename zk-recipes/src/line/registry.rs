@@ -42,8 +42,8 @@ impl SharedLine {
         entry.upgrade().unwrap_or_else(|| {
             let registry = Arc::clone(&registry);
             let line = Arc::new(Self {
-                state: Mutex::default(),
                 _registration: Some(Registration { registry, id }),
+                ..Self::default()
             });
             *entry = Arc::downgrade(&line);
             line

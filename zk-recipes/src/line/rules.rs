@@ -4,14 +4,26 @@
 //! the last in line.** Under overload, strict FIFO order would bring only calls that are about to
 //! time out to the front, and they would leave before they could use their turn.
 //!
-//! Two limits keep a patient call from starving. The front is refilled only once, and a promoted
-//! place promotes no other. Each place ahead of a call therefore brings at most four calls to the
-//! front: its own and a promoted one, each with a replacement.
+//! **The oldest call takes that place instead, if it is behind it and has waited longer.** It has
+//! then outlasted a later call, so it is not about to time out. Among calls with equal timeouts,
+//! this does not happen.
+//!
+//! A patient call does not starve. A later call that gives up at the front is followed by the
+//! oldest, and a promoted place promotes no other. Each call ahead of the patient one therefore
+//! brings at most four calls to the front.
+//!
+//! **Once a writer has seen a reader, it is the turn of the first [`MAX_WRITERS`] calls.** Readers
+//! do not wait in a line, so writers that queued one at a time would each wait for a new batch of
+//! them.
 
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
+
+/// How many writers have nodes beside readers. Each waiter on the server lists all the others, so
+/// an overloaded lock needs a limit.
+const MAX_WRITERS: usize = 16;
 
 /// Identifies a call until it leaves its line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,22 +37,38 @@ struct Place {
     call: CallId,
     /// Whether a promotion has inserted this place.
     is_promoted: bool,
-    /// Whether a call has given up this place at the front.
-    is_refilled: bool,
 }
 
 /// The calls that wait for something that only one of them can use at a time.
+///
+/// An empty line forgets what its calls have seen.
 #[derive(Debug, Default)]
 pub(super) struct Line {
     places: BTreeMap<Rank, Place>,
     ranks: BTreeMap<CallId, Rank>,
     last_id: u64,
+    has_contended: bool,
+    has_seen_reader: bool,
 }
 
 impl Line {
-    /// Returns the call whose turn it is.
-    pub(super) fn first(&self) -> Option<CallId> {
-        self.places.first_key_value().map(|(_, place)| place.call)
+    /// Returns the calls whose turn it is. The first keeps its turn until it leaves.
+    pub(super) fn front(&self) -> impl Iterator<Item = CallId> {
+        let count = if self.has_seen_reader { MAX_WRITERS } else { 1 };
+        self.places.values().take(count).map(|place| place.call)
+    }
+
+    /// Returns whether a call has had a node, or has seen one that blocks it.
+    pub(super) fn has_contended(&self) -> bool {
+        self.has_contended
+    }
+
+    pub(super) fn on_contended(&mut self) {
+        self.has_contended = true;
+    }
+
+    pub(super) fn on_reader_seen(&mut self) {
+        self.has_seen_reader = true;
     }
 
     /// Adds a call at the back.
@@ -51,16 +79,14 @@ impl Line {
         let place = Place {
             call,
             is_promoted: false,
-            is_refilled: false,
         };
         self.insert(rank, place);
         call
     }
 
-    /// Returns whether the first call may [promote](Self::promote_last) another, once.
-    pub(super) fn may_first_promote(&self) -> bool {
-        let first = self.places.first_key_value();
-        first.is_some_and(|(_, place)| !place.is_promoted)
+    /// Returns whether `call` may [promote](Self::promote_last) another, once.
+    pub(super) fn may_promote(&self, call: CallId) -> bool {
+        !self.places[&self.ranks[&call]].is_promoted
     }
 
     /// Removes a call that has been served.
@@ -68,22 +94,14 @@ impl Line {
         self.remove(call);
     }
 
-    /// Removes a call that has not been served, and moves the last in line to its place.
+    /// Removes a call that has not been served, and moves the oldest or the last to its place.
     pub(super) fn give_up(&mut self, call: CallId) {
-        let is_first = self.first() == Some(call);
         let (rank, place) = self.remove(call);
-        // Otherwise, a stream of short timeouts would starve the second.
-        if place.is_refilled {
-            return;
-        }
-        let last = self.places.last_entry().filter(|last| *last.key() > rank);
-        if let Some(last) = last {
-            let place = Place {
-                call: last.remove().call,
-                is_promoted: place.is_promoted,
-                is_refilled: is_first,
-            };
-            self.insert(rank, place);
+        let oldest = self.ranks.range(..call).next().map(|(_, rank)| *rank);
+        let last = self.places.last_key_value().map(|(rank, _)| *rank);
+        let heir = oldest.into_iter().chain(last).find(|heir| *heir > rank);
+        if let Some(Place { call, .. }) = heir.and_then(|heir| self.places.remove(&heir)) {
+            self.insert(rank, Place { call, ..place });
         }
     }
 
@@ -109,7 +127,7 @@ impl Line {
         let rank = self.ranks.remove(&call).expect("a call leaves only once");
         let place = self.places.remove(&rank).expect("each call has a place");
         if self.places.is_empty() {
-            // A map keeps its last node.
+            // This also frees the maps, which keep their last node.
             *self = Self::default();
         }
         (rank, place)

@@ -34,6 +34,7 @@ use crate::guard::location::Location;
 use crate::guard::reentrancy::{self, Nesting};
 use crate::guard::share::{Grant, Lock, LockKind, Share, deepest};
 use crate::guard::{Guard, LockState};
+use crate::line::SharedLine;
 use crate::operation::Operation;
 use crate::session::{AttemptError, WaitTimeout};
 use crate::telemetry::LockInfo;
@@ -134,19 +135,21 @@ impl QueueLock {
             WaitMode::Forever => Box::pin(async move {
                 self.check_self_deadlock()?;
                 let timeout = WaitTimeout::default();
-                let guard = self.attempt(&timeout, || contender::acquire(queue, &timeout));
+                let guard =
+                    self.attempt(&timeout, |line| contender::acquire(queue, line, &timeout));
                 Ok(guard.await?.expect("an untimed wait does not time out"))
             }),
             WaitMode::Timeout(timeout) => Box::pin(async move {
                 let timeout = WaitTimeout::new(timeout);
-                let attempt = self.attempt(&timeout, || contender::acquire(queue, &timeout));
+                let attempt =
+                    self.attempt(&timeout, |line| contender::acquire(queue, line, &timeout));
                 timeout
                     .wait(&queue.client, queue.path.as_str(), attempt)
                     .await
             }),
             WaitMode::NoWait => Box::pin(async move {
                 let timeout = WaitTimeout::new(Duration::ZERO);
-                let guard = self.attempt(&timeout, || contender::try_acquire(queue));
+                let guard = self.attempt(&timeout, |line| contender::try_acquire(queue, line));
                 let timed_out = || Error::timed_out(self.path(), Duration::ZERO);
                 guard.await?.ok_or_else(timed_out)
             }),
@@ -170,12 +173,12 @@ impl QueueLock {
         self.queue.contains(&self.location, share)
     }
 
-    /// Reenters the lock if the caller holds it, and otherwise runs `join_queue`. Returns `None` on
-    /// timeout.
+    /// Reenters the lock if the caller holds it, and otherwise runs `join_queue` with the caller's
+    /// line. Returns `None` on timeout.
     async fn attempt<F>(
         &self,
         timeout: &WaitTimeout,
-        join_queue: impl FnOnce() -> F,
+        join_queue: impl FnOnce(Option<Arc<SharedLine>>) -> F,
     ) -> Result<Option<Guard>, Error>
     where
         F: Future<Output = Result<Option<Hold>, AttemptError>>,
@@ -191,13 +194,14 @@ impl QueueLock {
                 if !timeout.is_unlimited() {
                     self.queue.flush_deletes().await;
                 }
-                return Box::pin(join_queue()).await;
+                return Box::pin(join_queue(None)).await;
             }
-            let timed_out = self.queue.wait_timed_out(timeout);
-            let Some(mut turn) = self.queue.wait_in_line(timed_out).await? else {
+            let mut turn = self.queue.join_line();
+            let timed_out = self.queue.wait_timed_out(&turn, timeout);
+            if !self.queue.wait_in_line(&turn, timed_out).await? {
                 return Ok(None);
-            };
-            let hold = Box::pin(join_queue()).await?;
+            }
+            let hold = Box::pin(join_queue(Some(Arc::clone(turn.line())))).await?;
             if let Some(hold) = &hold {
                 turn.on_served();
                 hold.keep_until_ended(turn);
@@ -436,7 +440,8 @@ macro_rules! acquiring {
 
             #[doc = concat!("Acquires ", $what, " if it is available now.")]
             ///
-            /// This method waits for server replies, but never for other contenders.
+            /// This method waits for server replies, but never for a holder. On a mutex or a write
+            /// lock, it waits up to a second for an earlier call of this client to reach the queue.
             ///
             /// # Errors
             ///
@@ -482,7 +487,8 @@ macro_rules! acquiring {
             /// Returns a human-readable report of the holders and waiters.
             ///
             /// The report shows which participant blocks each waiter, and lists any other nodes
-            /// under the path.
+            /// under the path. Like [`participants`](Self::participants), it omits the tasks that
+            /// wait in memory.
             ///
             /// The result [may be stale](crate#stale-reads).
             ///

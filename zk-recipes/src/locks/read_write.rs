@@ -19,7 +19,11 @@ use crate::operation::Operation;
 
 /// A fair distributed lock that is held by either many readers or one writer.
 ///
-/// A reader waits for all earlier writers, and a writer waits for all earlier readers and writers.
+/// Contenders are served in the order of their nodes: a reader waits for the writers ahead of it,
+/// and a writer for everyone ahead. A writer has no node while it
+/// [waits in memory](crate::InterProcessMutex#many-waiters), so a later reader can go first. Once a
+/// writer has seen a reader, the first 16 waiting writers of its client have nodes.
+///
 /// The node layout is compatible with Curator's `InterProcessReadWriteLock`.
 ///
 /// ```

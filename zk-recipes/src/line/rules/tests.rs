@@ -7,7 +7,7 @@ use proptest::sample::Index;
 
 use super::*;
 
-/// How many calls a place can bring to the front.
+/// How many calls each call ahead can bring to the front.
 const TURNS_PER_PLACE: usize = 4;
 
 fn line_of<const N: usize>() -> (Line, [CallId; N]) {
@@ -18,6 +18,12 @@ fn line_of<const N: usize>() -> (Line, [CallId; N]) {
 
 fn order(line: &Line) -> Vec<CallId> {
     line.places.values().map(|place| place.call).collect()
+}
+
+impl Line {
+    fn first(&self) -> Option<CallId> {
+        self.front().next()
+    }
 }
 
 #[test]
@@ -32,25 +38,49 @@ fn call_that_gives_up_is_replaced_by_the_last() {
 }
 
 #[test]
-fn first_is_replaced_only_once() {
-    let (mut line, [a, b, c, d]) = line_of();
+fn oldest_call_replaces_a_later_one_ahead_of_it() {
+    let (mut line, [a, b, c, d, e, f]) = line_of();
     line.give_up(a);
-    assert_eq!(order(&line), [d, b, c]);
-    line.give_up(d);
-    assert_eq!(order(&line), [b, c]);
+    line.give_up(b);
+    assert_eq!(order(&line), [f, e, c, d]);
+    line.give_up(e);
+    assert_eq!(order(&line), [f, c, d]);
+    line.give_up(f);
+    assert_eq!(order(&line), [c, d]);
+}
+
+#[test]
+fn front_is_refilled_whenever_the_oldest_call_gives_it_up() {
+    let (mut line, [a, b, c, d, e]) = line_of();
+    line.give_up(a);
+    line.give_up(e);
+    assert_eq!(order(&line), [b, c, d]);
+    line.give_up(b);
+    assert_eq!(order(&line), [d, c]);
 }
 
 #[test]
 fn promoted_call_and_its_replacement_promote_no_other() {
     let (mut line, [a, b, c, d]) = line_of();
-    assert!(line.may_first_promote());
+    assert!(line.may_promote(a));
     line.promote_last();
     assert_eq!(order(&line), [a, d, b, c]);
     line.finish(a);
-    assert!(!line.may_first_promote());
+    assert!(!line.may_promote(d));
     line.give_up(d);
-    assert_eq!(order(&line), [c, b]);
-    assert!(!line.may_first_promote());
+    assert_eq!(order(&line), [b, c]);
+    assert!(!line.may_promote(b));
+    assert!(line.may_promote(c));
+}
+
+#[test]
+fn reader_gives_the_first_writers_their_turn_however_long_the_line_is() {
+    let (mut line, calls) = line_of::<100>();
+    assert!(line.front().eq([calls[0]]));
+    line.on_reader_seen();
+    assert_eq!(line.front().collect::<Vec<_>>(), calls[..MAX_WRITERS]);
+    line.finish(calls[0]);
+    assert_eq!(line.front().collect::<Vec<_>>(), calls[1..=MAX_WRITERS]);
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -111,7 +141,7 @@ impl Model {
         if let Some(call) = leaver {
             self.calls.remove(&call);
             if let Event::FirstIsServed = event {
-                self.promoters += usize::from(self.line.may_first_promote());
+                self.promoters += usize::from(self.line.may_promote(call));
                 self.line.finish(call);
             } else {
                 self.line.give_up(call);
@@ -189,6 +219,9 @@ proptest! {
         for event in events {
             model.apply(event, None);
         }
+        model.join();
+        model.line.on_contended();
+        model.line.on_reader_seen();
         while model.line.first().is_some() {
             model.apply(Event::FirstGivesUp, None);
         }

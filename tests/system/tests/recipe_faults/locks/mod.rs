@@ -19,5 +19,6 @@ mod simulated_semaphore;
 mod simulated_server_faults;
 mod simulated_termination;
 mod simulated_timeouts;
+mod simulated_writers;
 mod spawned_work;
 mod wait_queue;

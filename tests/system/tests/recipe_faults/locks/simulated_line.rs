@@ -1,9 +1,11 @@
 //! The line in memory, in which a client's tasks wait for a lock or a semaphore.
 
 use std::assert_matches;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use testkit::sync::Mutex;
 use testkit::wait::with_timeout;
@@ -15,7 +17,7 @@ use tests::recipe_support::locks::{
 use tests::recipe_support::{assert_kind, assert_times_out, child_names, ok, start_outage};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
-use zk_client::{Client, OpCode};
+use zk_client::{Client, ErrorCode, OpCode};
 use zk_recipes::guard::LossReason;
 use zk_recipes::locks::{InterProcessSemaphoreV2, KeyedMutex, Revoker};
 use zk_recipes::{Error, InterProcessMutex};
@@ -118,6 +120,88 @@ async fn patient_call_is_served_although_impatient_ones_keep_arriving() {
         assert!(ok(lock.acquire()).await.is_held());
         assert!(tasks.try_join_next().is_none());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn patient_call_waits_for_about_two_timeouts_of_the_calls_that_overload_the_lock() {
+    const HOLD: Duration = Duration::from_millis(20);
+    for (kind, clients) in [
+        (LockKind::Mutex, 1),
+        (LockKind::Mutex, 8),
+        (LockKind::WriteLock, 3),
+        (LockKind::SemaphoreMutex, 3),
+    ] {
+        let server = simulated_server();
+        let mut locks = Vec::new();
+        for _ in 0..clients {
+            locks.push(kind.on(&connect(&server).await.0, LOCK_PATH));
+        }
+        let overload = async {
+            let mut rng = fastrand::Rng::with_seed(testkit::seed());
+            let mut calls = JoinSet::new();
+            loop {
+                let lock = Arc::clone(&locks[rng.usize(..clients)]);
+                calls.spawn(async move {
+                    if let Some(_guard) = lock.acquire_timeout(SECOND).await.unwrap() {
+                        sleep(HOLD).await;
+                    }
+                });
+                sleep((HOLD / 2).mul_f64(rng.f64())).await;
+            }
+        };
+        let patient = async {
+            sleep(2 * SECOND).await;
+            for _ in 0..3 {
+                let granted = timeout(3 * SECOND, locks[0].acquire()).await;
+                assert!(granted.is_ok_and(|guard| guard.is_ok()), "{kind:?}");
+            }
+        };
+        tokio::select! {
+            biased;
+            () = patient => {}
+            () = overload => {}
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn timed_call_does_not_fail_behind_a_dropped_node_whose_delete_backs_off() {
+    for kind in [LockKind::Mutex, LockKind::WriteLock] {
+        let (client, proxy) = connect(&simulated_server()).await;
+        let lock = kind.on(&client, LOCK_PATH);
+        let guard = ok(lock.acquire()).await;
+        proxy.reject(OpCode::DELETE, ErrorCode::THROTTLED_OP);
+        drop(guard);
+        sleep(SECOND).await;
+        proxy.heal();
+        let granted = ok(lock.acquire_timeout(Duration::ZERO)).await;
+        assert!(granted.is_some(), "{kind:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn try_behind_a_future_that_nobody_polls_fails_after_a_second() {
+    let (client, _proxy) = connect(&simulated_server()).await;
+    let mutex = new_mutex(&client);
+    let mut unpolled = pin!(mutex.acquire());
+    assert!(unpolled.as_mut().now_or_never().is_none());
+    let started = Instant::now();
+    assert_times_out(mutex.try_acquire()).await;
+    assert!((SECOND..SECOND + SETTLE).contains(&started.elapsed()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn try_takes_over_from_a_first_call_that_leaves_before_it_has_a_node() {
+    let (client, _proxy) = connect(&simulated_server()).await;
+    let mutex = new_mutex(&client);
+    let mut first = Box::pin(mutex.try_acquire());
+    assert!(first.as_mut().now_or_never().is_none());
+    let cancel = async {
+        sleep(SETTLE).await;
+        drop(first);
+    };
+    let (guard, ()) = tokio::join!(ok(mutex.try_acquire()), cancel);
+    assert!(guard.is_held());
 }
 
 #[tokio::test(start_paused = true)]
