@@ -201,6 +201,8 @@ impl Member {
             match change {
                 Some(Ok(CacheChange::Stale | CacheChange::Live)) => continue,
                 Some(Ok(_)) => {}
+                // The cache waits for a missing chroot, and so does the member's node.
+                Some(Err(error)) if error.is_no_node() => continue,
                 Some(Err(error)) if !error.is_final() => return error,
                 _ => return Error::closed(&self.client, &self.paths.root),
             }
@@ -406,14 +408,16 @@ impl Member {
         let path = self.paths.root.as_path();
         let token = guard.fencing_token();
         let activity = telemetry::partitions::task(path, name, token.get());
+        // A task that cancels its own token, as to stop a helper, must not hide its failure.
+        let task_token = cancellation.child_token();
         let partition = Partition {
             name: name.clone(),
             guard,
-            cancellation: cancellation.clone(),
+            cancellation: task_token.clone(),
         };
         let task = async {
             task.call(partition).instrument(activity.span()).await?;
-            if cancellation.is_cancelled() {
+            if task_token.is_cancelled() {
                 return Ok(());
             }
             Err("the task returned before it was canceled".to_owned())

@@ -60,6 +60,9 @@ impl Partition {
     /// It is canceled when the partition is reassigned, when the member shuts down, and shortly
     /// before the [safety deadline](zk_client::Client::safe_for). The task is dropped after the
     /// [grace period](super::PartitionerBuilder::grace_period), or as soon as the lock may be lost.
+    ///
+    /// The task may cancel the token itself, as to stop a helper. That does not start the grace
+    /// period, and an error or a panic still counts as a failure.
     pub fn cancellation_token(&self) -> &CancellationToken {
         &self.cancellation
     }

@@ -260,6 +260,21 @@ async fn run_that_cannot_have_seen_its_cancellation_is_done() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn run_that_cancels_its_own_token_is_done() {
+    let service = Service::new().await;
+    let builder = service.minutely(AtLeastOnce);
+    let _job = service.history.start(builder, async |run| {
+        let _stop_helpers = run.cancellation_token().drop_guard_ref();
+        sleep(SECOND).await;
+        Ok(())
+    });
+    service.until("22:15:30").await;
+    assert_eq!(service.history.times(), ["22:14", "22:15"]);
+    let status = service.status().await;
+    assert_eq!(status.history[0].outcome, RunOutcome::Succeeded);
+}
+
+#[tokio::test(start_paused = true)]
 async fn job_does_not_run_while_its_start_cannot_be_recorded() {
     let service = Service::new().await;
     let (client, proxy) = service.connect().await;
