@@ -7,12 +7,17 @@ use system::mixed::{Kind, MixedEnsemble};
 use testkit::apache::Distribution;
 use testkit::raw::{self, RawConnection, four_letter};
 use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, wait_until};
+use tests::recipe_support::queues::queue_at;
+use tests::recipe_support::{fails, next_err, ok};
+use zk_client::Client;
 use zk_proto::jute::{Decode, Reader};
 use zk_proto::session::{
     ConnectRequest, ConnectResponse, MultiOp, MultiRequest, MultiResponse, PathRequest, Request,
     SessionPassword,
 };
 use zk_proto::{ErrorCode, OpCode};
+use zk_recipes::atomic::DistributedAtomicLong;
+use zk_recipes::config::Configuration;
 
 const TIMEOUT_MS: i32 = 20_000;
 const EPHEMERAL: i32 = 1;
@@ -119,11 +124,33 @@ fn observe_read_only_mode(addr: SocketAddr) -> (Vec<String>, RawConnection) {
     (seen, conn)
 }
 
+/// Checks the recipes whose first ephemeral node is part of a multi.
+async fn check_recipes_name_the_refusal(member: SocketAddr) {
+    let client = ok(Client::connect(member.to_string())).await;
+    let path = |name| format!("/{name}-{}", member.port());
+    let counter = DistributedAtomicLong::new(&client, path("counter")).unwrap();
+    let configuration = Configuration::start(&client, path("configuration")).unwrap();
+    let queue = queue_at(&client, &path("queue"));
+    ok(queue.put("job")).await;
+    for error in [
+        fails(counter.add(1)).await,
+        fails(configuration.initialize(&7_u8)).await,
+        next_err(queue.consume().next()).await,
+    ] {
+        let code = Some(ErrorCode::EPHEMERAL_ON_LOCAL_SESSION);
+        assert_eq!(error.code(), code, "{error}");
+    }
+    ok(client.close()).await;
+}
+
 async fn observe(apache: &Distribution, kind: Kind) -> Vec<String> {
     let settings = "readonlymode.enabled=true\nlocalSessionsEnabled=true";
     let mut ensemble = MixedEnsemble::start_with(settings, Some(apache), &[kind; 2], 0).await;
     let addrs = addrs(&ensemble);
     let mut seen = blocking(move || observe_local_sessions(addrs)).await;
+    for member in addrs {
+        check_recipes_name_the_refusal(member).await;
+    }
 
     ensemble.kill(1).await;
     let is_read_only = async || ensemble.mode(0).await.filter(|mode| mode == "read-only");

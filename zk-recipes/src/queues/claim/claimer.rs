@@ -199,6 +199,9 @@ impl Claimer {
                 }
                 Err(failed) => failed,
             };
+            if failed.code() == Some(ErrorCode::SESSION_EXPIRED) {
+                nodes[0].check_session(client).await?;
+            }
             let (Some(op), Some(code)) = (failed.failed_index(), failed.code()) else {
                 // Counting the crash can make the request too large, so try again without that.
                 if counted.is_some() && failed.error().outcome() == Outcome::NotDone {

@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use zk_client::__private::protected::random_id;
 use zk_client::__private::{ClientExt as _, ErrorExt as _};
-use zk_client::{Client, CreateMode, Multi, Outcome};
+use zk_client::{Client, CreateMode, ErrorCode, Multi, Outcome};
 use zk_proto::{ZPath, ZPathBuf, Zxid};
 
 use crate::znode::late_node::delete_late_nodes;
@@ -73,6 +73,19 @@ impl ClaimNodes {
             (self.claim.clone(), CLAIM_VERSION),
         ];
         delete_late_nodes(client, nodes);
+    }
+
+    /// Fails if the session is a local one that cannot upgrade.
+    ///
+    /// An Apache follower refuses a claim's multi as if that session had expired. Only a plain
+    /// create gets the true error. This one creates nothing, because the token does not exist.
+    pub(super) async fn check_session(&self, client: &Client) -> Result<(), zk_client::Error> {
+        let create = client.create(child_path(self.token.as_path(), "probe"), "");
+        match create.mode(CreateMode::Ephemeral).send().await {
+            Err(error) if error.code() == Some(ErrorCode::EPHEMERAL_ON_LOCAL_SESSION) => Err(error),
+            // The caller reports the multi's own error.
+            _ => Ok(()),
+        }
     }
 
     /// Adds operations to `multi` that create the claim's nodes, replacing the `stale` ones.
