@@ -408,7 +408,11 @@ impl Transaction {
             decided = decided => return decided.map_err(|error| Error::from_attempt(&self.store.client, &path, error))?,
             Some(()) = timed_out => {}
         }
-        let record = self.store.apply_event(&self.key, Event::Timeout).await?;
+        let flag = WriteFlag::default();
+        let record = self
+            .store
+            .apply_event(&self.key, Event::Timeout, &flag)
+            .await?;
         let decided = record.and_then(|record| record.to_decision());
         decided.ok_or_else(not_found)
     }

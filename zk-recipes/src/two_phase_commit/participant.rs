@@ -27,7 +27,7 @@ use crate::debug::debug_fields;
 use crate::error::Error;
 #[cfg(doc)]
 use crate::error::ErrorKind;
-use crate::operation::Operation;
+use crate::operation::{Operation, WriteFlag};
 use crate::stream::Changes;
 use crate::znode::validate_path;
 
@@ -253,12 +253,13 @@ impl VoteRequest {
         let Participation {
             store, name, key, ..
         } = &self.participation;
-        Operation::write(&store.user_client, store.record_path(&key.id), async move {
+        let path = store.record_path(&key.id);
+        Operation::staged_write(&store.user_client, path, |flag| async move {
             let vote = Event::Vote {
                 participant: name,
                 abort_reason: abort_reason.as_deref(),
             };
-            store.apply_event(key, vote).await.map(drop)
+            store.apply_event(key, vote, &flag).await.map(drop)
         })
         .idempotent()
     }
@@ -505,7 +506,8 @@ impl Inbox {
             return Ok(None);
         };
         let key = &transaction.participation.key;
-        let record = self.store.apply_event(key, Event::Timeout).await?;
+        let flag = WriteFlag::default();
+        let record = self.store.apply_event(key, Event::Timeout, &flag).await?;
         if record.is_some() {
             // The decision was also written to this participant's copy, so the watch will deliver
             // it.

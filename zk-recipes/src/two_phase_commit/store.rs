@@ -13,6 +13,7 @@ use zk_proto::{ZPath, ZPathBuf};
 use super::record::{MAX_REASON_BYTES, Record};
 use super::rules::{Event, Transition};
 use crate::error::{Error, ErrorKind, TransactionError};
+use crate::operation::WriteFlag;
 use crate::session::backoff::ConflictBackoff;
 use crate::session::with_unlimited_retry;
 use crate::znode::batch::read_all;
@@ -295,9 +296,10 @@ impl TransactionStore {
         &self,
         key: &TransactionKey,
         event: Event<'_>,
+        flag: &WriteFlag,
     ) -> Result<Option<Record>, Error> {
         let mut lost = LostReplies::default();
-        let applied = self.apply_until_written(key, event, &mut lost).await;
+        let applied = self.apply_until_written(key, event, flag, &mut lost).await;
         applied.map_err(|error| lost.annotate(error))
     }
 
@@ -305,6 +307,7 @@ impl TransactionStore {
         &self,
         key: &TransactionKey,
         event: Event<'_>,
+        flag: &WriteFlag,
         lost: &mut LostReplies,
     ) -> Result<Option<Record>, Error> {
         let mut backoff = ConflictBackoff::new();
@@ -322,7 +325,7 @@ impl TransactionStore {
                     return Err(TransactionError::ConflictingVote.at(path));
                 }
             };
-            let written = self.write(key, &next, version, event).await;
+            let written = self.write(key, &next, version, event, flag).await;
             match written.inspect_err(|error| lost.record(error)) {
                 Ok(()) => return Ok(Some(next)),
                 Err(error) if error.is_no_node() && error.path() == Some(&self.fence_path(key)) => {
@@ -345,6 +348,7 @@ impl TransactionStore {
         next: &Record,
         version: i32,
         event: Event<'_>,
+        flag: &WriteFlag,
     ) -> Result<(), ClientError> {
         let copies: Vec<_> = next
             .participants_to_notify(event)
@@ -372,6 +376,7 @@ impl TransactionStore {
         for (copy, data) in &nodes {
             multi.set_data(*copy, data.clone());
         }
+        flag.set();
         multi.commit().await.map(drop).map_err(ClientError::from)
     }
 

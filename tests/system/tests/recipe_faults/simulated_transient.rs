@@ -7,11 +7,13 @@ use testkit::proxy::{Direction, RequestFate};
 use tests::recipe_fixture::{LONG_SESSION, wait_state};
 use tests::recipe_support::barriers::double_barrier;
 use tests::recipe_support::queues::queue_at;
-use tests::recipe_support::{TICK, create, fails, ok, simulate, start_node};
+use tests::recipe_support::two_phase_commit::next_vote_request;
+use tests::recipe_support::{TICK, assert_unreachable, create, fails, ok, simulate, start_node};
 use tokio::time::timeout;
 use zk_client::{CreateMode, OpCode, Outcome};
 use zk_recipes::atomic::DistributedAtomicLong;
 use zk_recipes::shared::SharedCount;
+use zk_recipes::two_phase_commit::{TransactionCoordinator, TransactionParticipant};
 use zk_recipes::{DistributedBarrier, Error, InterProcessMutex};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -95,6 +97,36 @@ async fn operation_that_gets_no_reply_is_transient_only_if_it_is_idempotent() {
     proxy.stall(Direction::ToServer, true);
     assert!(fails(counter.get().timeout(SECOND)).await.is_transient());
     assert!(fails(counter.add(1).timeout(SECOND)).await.is_transient());
+}
+
+#[tokio::test(start_paused = true)]
+async fn operation_that_times_out_before_it_sends_its_write_is_not_done() {
+    let (_server, proxy, client) = simulate(TICK, LONG_SESSION).await;
+    macro_rules! check {
+        ($op:ident, $call:expr) => {{
+            proxy.stall_at_request(&[OpCode::$op]);
+            let error = fails($call.timeout(SECOND)).await;
+            assert_unreachable(&error, Outcome::NotDone);
+            assert!(error.is_transient(), "{error}");
+            proxy.heal();
+        }};
+    }
+    let barrier = DistributedBarrier::new(&client, "/gate").unwrap();
+    // The create of the marker.
+    check!(CREATE2, barrier.set());
+    assert_eq!(ok(client.exists("/gate")).await, None);
+    ok(barrier.set()).await;
+    // The read after a refused create.
+    check!(GET_DATA, barrier.set());
+    check!(EXISTS, barrier.remove());
+    check!(CREATE2, barrier.remove());
+    assert!(ok(client.exists("/gate")).await.is_some());
+
+    let mut participant = TransactionParticipant::start(&client, "/shop", "stock").unwrap();
+    let coordinator = TransactionCoordinator::new(&client, "/shop").unwrap();
+    let _transaction = ok(coordinator.begin("1").participant("stock", "").start()).await;
+    let request = next_vote_request(&mut participant).await;
+    check!(GET_DATA, request.yes());
 }
 
 #[tokio::test(start_paused = true)]

@@ -18,7 +18,7 @@ pub(crate) async fn take_item(
     stat: &Stat,
 ) -> Result<Deleted, AttemptError> {
     let markers = &store.commit_markers;
-    let deleted = markers.delete(item_path.as_path(), stat.version, Some(stat.czxid));
+    let deleted = markers.delete(item_path.as_path(), stat.version, Some(stat.czxid), || ());
     Ok(deleted.await?)
 }
 

@@ -24,7 +24,7 @@ pub(crate) enum Deleted {
 
 impl CommitMarkers {
     /// Deletes the node at `path` at most once, if it still has `version` and `czxid`. Pass `None`
-    /// if the czxid cannot be read.
+    /// if the czxid cannot be read. `on_send` is called just before each attempt is sent.
     ///
     /// After an error, the node has not been deleted.
     pub(crate) async fn delete(
@@ -32,12 +32,14 @@ impl CommitMarkers {
         path: ZPath<'_>,
         version: i32,
         czxid: Option<Zxid>,
+        on_send: impl Fn() + Sync,
     ) -> Result<Deleted, Error> {
         let mut connection = ConnectionMonitor::new(&self.client);
         let mut session = self.client.session_id();
         loop {
             let is_checked = || czxid.is_none() || connection.has_stayed_connected(session);
             let deleted = self.commit(|multi| {
+                on_send();
                 let version = if is_checked() { version } else { NO_VERSION };
                 multi.delete(path).version(version);
             });
