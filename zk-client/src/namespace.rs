@@ -335,15 +335,10 @@ impl Client {
     }
 
     async fn create_namespace(&self) -> Result<(), Error> {
-        let base = self.base_view();
         let budget = self.retry_budget();
-        let parents = Parents::containers(&base, &budget);
+        let parents = Parents::containers(self, &budget);
         let root = self.view().root();
-        let parent = match base.view().strip_root(root).rsplit_once('/') {
-            Some(("", _)) | None => "/",
-            Some((parent, _)) => parent,
-        };
-        match parents.write(parent, || parents.create(root)).await {
+        match parents.write(None, || parents.create(root)).await {
             Ok(()) => Ok(()),
             Err(error) if error.is_node_exists() => Ok(()),
             // The server checks the CREATE permission before it checks whether the node exists.

@@ -1,15 +1,19 @@
 //! Tests of values whose node a lock has already created as a container.
 
+use std::time::Duration;
+
 use testkit::options::Options;
 use testkit::wait::with_timeout;
 use tests::recipe_fixture::LONG_SESSION;
-use tests::recipe_support::{anyone, child_names, create, fails, ok, setup, wait_deleted};
+use tests::recipe_support::{
+    anyone, assert_times_out, child_names, create, fails, ok, setup, wait_deleted,
+};
 use tests::server::{Connect as _, TestServer};
 use zk_client::{Client, CreateMode, OpCode, Outcome, Perms};
 use zk_recipes::atomic::{DistributedAtomicLong, DistributedAtomicValue};
 use zk_recipes::config::{Configuration, TypedNode};
 use zk_recipes::shared::{SharedCount, SharedValue};
-use zk_recipes::{Error, InterProcessMutex};
+use zk_recipes::{DistributedBarrier, Error, InterProcessMutex};
 
 /// A way to store [`VALUE`] in an empty node.
 #[derive(Clone, Copy, Debug)]
@@ -222,4 +226,34 @@ async fn atomic_value_in_a_container_can_be_deleted() {
     ok(value.set("stored")).await;
     assert!(ok(value.delete()).await);
     assert_eq!(ok(value.get()).await, None);
+}
+
+#[tokio::test]
+async fn root_of_a_missing_namespace_is_created_with_its_data_and_lasts() {
+    let server = start_reaping_server().await;
+    let client = server.client(LONG_SESSION).await;
+    let view = |name: &str| client.with_namespace(format!("/{name}/root")).unwrap();
+
+    ok(view("plain").create("/", "data").with_parents()).await;
+    assert_eq!(ok(client.get_data("/plain/root")).await.data, "data");
+    let sequential = view("sequential");
+    let create = sequential.create("/", "").with_parents();
+    ok(create.mode(CreateMode::PersistentSequential)).await;
+    assert_eq!(child_names(&client, "/sequential/root").await.len(), 1);
+
+    let barrier = DistributedBarrier::new(&view("barrier"), "/").unwrap();
+    ok(barrier.set()).await;
+    // The server deletes a container only once it has had a child.
+    ok(client.create("/barrier/root/child", "")).await;
+    ok(client.delete("/barrier/root/child")).await;
+    for write in WRITES {
+        ok(write.apply(&view(&format!("{write:?}")), "/")).await;
+    }
+    wait_for_reaper(&client).await;
+    assert_times_out(barrier.wait_timeout(Duration::ZERO)).await;
+    for write in WRITES {
+        let path = format!("/{write:?}/root");
+        let node = ok(client.get_data(&path)).await;
+        assert_eq!(node.data.last(), Some(&VALUE), "{write:?}");
+    }
 }

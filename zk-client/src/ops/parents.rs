@@ -38,13 +38,15 @@ impl<'a> Parents<'a> {
     }
 
     /// Runs `write`, which creates a child of `parent`, and creates the ancestors that it lacks.
+    ///
+    /// `parent` is `None` if `write` creates the root of the view.
     #[expect(
         clippy::manual_async_fn,
         reason = "the compiler cannot infer that the callers' futures are `Send`"
     )]
     pub(crate) fn write<T: Send, F>(
         &self,
-        parent: &str,
+        parent: Option<&str>,
         write: impl Fn() -> F + Send + Sync,
     ) -> impl Future<Output = Result<T, Error>> + Send
     where
@@ -62,20 +64,27 @@ impl<'a> Parents<'a> {
 
     async fn repeat<T, F>(
         &self,
-        parent: &str,
+        parent: Option<&str>,
         write: impl Fn() -> F,
         mut no_node: Error,
     ) -> Result<T, Error>
     where
         F: Future<Output = Result<T, Error>>,
     {
-        let ancestors = ancestors(self.client, parent);
+        let mut ancestors = ancestors(self.client, parent.unwrap_or("/"));
+        if parent.is_none() {
+            // That is the root, which `write` creates itself.
+            ancestors.pop();
+        }
         let Some(last) = ancestors.len().checked_sub(1) else {
             return Err(no_node);
         };
         let has_containers =
             self.mode == CreateMode::Container && !self.client.view().without_containers;
-        let cleanup = has_containers.then(|| container_guard(self.client, parent));
+        let cleanup = has_containers.then(|| {
+            let touch = Job::TouchContainer(ancestors.clone());
+            self.client.delete_queue().cleanup_guard(touch)
+        });
         for round in 0..MAX_ROUNDS {
             // A create that fails is a transaction too, and usually only the parent is missing.
             let first = if round == 0 { last } else { 0 };

@@ -86,7 +86,7 @@ impl OwnedNode {
             let (node, listing) = tokio::join!(biased; create, list());
             Ok((node?, listing))
         };
-        client.write_in_container(parent, create).await
+        client.write_in_container(Some(parent), create).await
     }
 
     /// Creates the ephemeral node `<parent>/<uuid>`, for recipes whose node names are a plain UUID.
