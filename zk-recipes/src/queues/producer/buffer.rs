@@ -19,6 +19,8 @@ use crate::znode::MAX_DATA_BYTES;
 const MAX_BUFFERED_BYTES: u32 = 8 << 20;
 /// The maximum number of items in one batch of background puts.
 const MAX_BATCH_ITEMS: usize = 256;
+/// Other producers see the same room, so a batch takes only one of this many shares of it.
+const ROOM_SHARES: usize = 16;
 
 /// A handle to the task that batches background puts.
 #[derive(Debug)]
@@ -116,7 +118,7 @@ struct Batch {
 
 impl Batch {
     /// Adds the puts that are waiting in `commands`, as long as they fit into one transaction and
-    /// the queue's `room`. Returns the command that ended the batch, if any.
+    /// `room` items. Returns the command that ended the batch, if any.
     fn fill(
         &mut self,
         commands: &mut mpsc::UnboundedReceiver<Command>,
@@ -176,7 +178,13 @@ async fn run_background_puts(
             permits: vec![permit],
         };
         if let Ok(admission) = &admission {
-            held_over = batch.fill(&mut commands, admission.room);
+            // A closing client has little time, and loses the items that it does not store.
+            let shares = if store.client.is_closing() {
+                1
+            } else {
+                ROOM_SHARES
+            };
+            held_over = batch.fill(&mut commands, admission.room / shares);
         }
         match admission {
             Ok(admission) => {

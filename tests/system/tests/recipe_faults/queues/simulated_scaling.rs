@@ -6,6 +6,7 @@ use futures_util::future::join_all;
 use testkit::proxy::Proxy;
 use tests::recipe_fixture::LONG_SESSION;
 use tests::recipe_support::{TICK, assert_times_out, create, ok, simulate, unreadable};
+use tokio::task::unconstrained;
 use tokio::time::{Instant, sleep};
 use zk_client::{Client, OpCode};
 use zk_recipes::DistributedQueue;
@@ -134,6 +135,29 @@ async fn separate_producers_exceed_max_items_by_little() {
         let stored = ok(builder.build().unwrap().len()).await;
         println!("{producers} producers have stored {stored} items");
         assert!((LIMIT..=LIMIT + 2 * producers).contains(&stored));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn batches_of_separate_producers_take_only_a_share_of_the_room() {
+    const LIMIT: u32 = 100;
+    for (producers, max_stored) in [(1, LIMIT), (8, LIMIT + 8), (32, 2 * LIMIT)] {
+        let (client, _proxy) = connect().await;
+        let builder = DistributedQueue::builder(&client, PATH).max_items(LIMIT);
+        let burst = async |_| {
+            let queue = builder.clone().build().unwrap();
+            for item in items(LIMIT) {
+                ok(queue.put(item).buffered()).await;
+            }
+            queue
+        };
+        let queues = unconstrained(join_all((0..producers).map(burst))).await;
+        sleep(2 * SECOND).await;
+        let stored = ok(queues[0].len()).await;
+        assert!(
+            (LIMIT..=max_stored).contains(&stored),
+            "{producers} producers have stored {stored} items"
+        );
     }
 }
 
