@@ -4,11 +4,12 @@
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, wait_state};
-use tests::recipe_support::queues::assert_unconfirmed;
+use tests::recipe_support::queues::{assert_unconfirmed, next_delivery};
 use tests::recipe_support::{TICK, child_names, fails, ok, simulate, start_outage, wait_deleted};
 use tokio::time::{Instant, timeout};
-use zk_client::{CreateMode, SessionState};
+use zk_client::{CreateMode, ErrorCode, OpCode, SessionState};
 use zk_recipes::DistributedQueue;
 use zk_recipes::queues::SimpleDistributedQueue;
 
@@ -107,6 +108,21 @@ async fn close_gives_puts_a_third_of_its_time_limit_and_then_ends_the_session() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn close_stores_buffered_puts_that_take_all_the_room_of_a_distant_queue() {
+    const LIMIT: u32 = 100;
+    let (server, proxy, client) = simulate(TICK, LONG_SESSION).await;
+    proxy.latency(5 * LATENCY);
+    let queue = DistributedQueue::builder(&client, PATH).max_items(LIMIT);
+    let queue = queue.build().unwrap();
+    for _ in 0..LIMIT {
+        ok(queue.put("job").buffered()).await;
+    }
+    ok(client.close()).await;
+    let observer = server.client(LONG_SESSION).await;
+    assert_eq!(child_names(&observer, PATH).await.len(), LIMIT as usize);
+}
+
+#[tokio::test(start_paused = true)]
 async fn close_in_an_outage_keeps_its_time_limit_and_reports_both_failures() {
     let (_server, proxy, client) = simulate(TICK, LONG_SESSION).await;
     proxy.blackhole(true);
@@ -129,4 +145,36 @@ async fn canceled_close_still_stores_buffered_puts_and_closes_the_client() {
     ok(timeout(SECOND, is_closed)).await;
     let observer = server.client(LONG_SESSION).await;
     assert_eq!(child_names(&observer, PATH).await.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_ack_does_not_hide_lost_puts_from_any_handle() {
+    let (_server, proxy, client) = simulate(TICK, LONG_SESSION).await;
+    let queue = queue(&client);
+    let clone = queue.clone();
+    let mut errors = client.background_errors();
+    ok(queue.put_all(["1", "2", "3"])).await;
+    let mut consumer = queue.consume();
+    let mut deliveries = Vec::new();
+    for _ in 0..3 {
+        deliveries.push(next_delivery(&mut consumer).await);
+    }
+    proxy.reject(OpCode::MULTI, ErrorCode::QUOTA_EXCEEDED);
+    ok(queue.put("refused").buffered()).await;
+    with_timeout(errors.next()).await.unwrap();
+    proxy.heal();
+
+    let mut fail_ack = async || {
+        let delivery = deliveries.pop().unwrap();
+        ok(client.delete(format!("{PATH}/{}", delivery.node()))).await;
+        delivery.ack_in_background();
+    };
+    for handle in [&queue, &clone] {
+        fail_ack().await;
+        let error = fails(handle.flush()).await;
+        assert_eq!(error.code(), Some(ErrorCode::QUOTA_EXCEEDED), "{error}");
+    }
+    // A loss that has been reported does not hide a later ack in turn.
+    fail_ack().await;
+    assert!(fails(queue.flush()).await.is_lost());
 }
