@@ -14,6 +14,7 @@ use zk_client::{Client, ZPath};
 
 use crate::error::Error;
 use crate::session::backoff::{Backoff, pause};
+use crate::session::check_unseen_chroot;
 use crate::sync::Mutex;
 
 /// The number of unread items that a [buffered](Changes::buffered) stream keeps.
@@ -51,9 +52,10 @@ const MAX_BUFFERED_ITEMS: usize = 256;
 /// # Errors
 ///
 /// A stream of `Result`s survives connection loss and session expiry. If the server refuses a
-/// request, the stream yields the error and retries with backoff. It ends after reporting that the
-/// client is [closed](Error::is_closed), that its [login was rejected](Error::is_auth_failed), or
-/// that the session to which it is [pinned](Client::with_session) has ended.
+/// request, or the client's chroot is missing, the stream yields the error and retries with
+/// backoff. It ends after reporting that the client is [closed](Error::is_closed), that its [login
+/// was rejected](Error::is_auth_failed), or that the session to which it is
+/// [pinned](Client::with_session) has ended.
 #[must_use = "streams do nothing unless polled"]
 pub struct Changes<T> {
     /// The mutex is never locked. It only makes the stream `Sync`.
@@ -177,7 +179,10 @@ impl<T: Send + 'static> Changes<Result<T, Error>> {
             {
                 return Some((Err(Error::closed(&client, path)), None));
             }
-            let (item, source) = step(source).await;
+            let (item, source) = match check_unseen_chroot(&client).await {
+                Ok(()) => step(source).await,
+                Err(error) => (Err(Error::from_client(&path, error)), source),
+            };
             let backoff = match &item {
                 Ok(_) => None,
                 Err(error) if error.is_final() || error.is_lost() => return Some((item, None)),

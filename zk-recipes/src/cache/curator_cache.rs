@@ -1,6 +1,6 @@
 //! The [`CuratorCache`] recipe, which keeps an in-memory copy of a subtree.
 
-use zk_client::{Client, IntoPath, ZPath};
+use zk_client::{Client, ErrorCode, IntoPath, ZPath};
 
 use crate::cache::tree_cache::diff::TreeDiff;
 use crate::cache::tree_cache::node::CachedNode;
@@ -145,8 +145,8 @@ impl CuratorCache {
     /// # Errors
     ///
     /// * [`Request`](crate::error::ErrorKind::Request) if the server rejects the request for the
-    ///   root node or is older than ZooKeeper 3.6. The cache keeps retrying, so this method can be
-    ///   called again.
+    ///   root node or is older than ZooKeeper 3.6, or if the client's chroot is missing. The cache
+    ///   keeps retrying, so this method can be called again.
     /// * [`Closed`](crate::error::ErrorKind::Closed) if the cache or the client is closed.
     ///
     /// # Cancellation
@@ -261,8 +261,8 @@ impl CuratorCache {
     /// latest change to each node is reported. The stream keeps the cache running.
     ///
     /// The stream ends when the cache is [closed](Self::close), or with an error when the client
-    /// is. If the server is unsupported, the stream yields that error once, and then waits for an
-    /// upgrade.
+    /// is. If the server is unsupported or the client's chroot is missing, the stream yields that
+    /// error once, and then waits for an upgrade or for the chroot.
     #[doc(alias("listenable", "CuratorCacheListener", "getListenable"))]
     pub fn changes(&self) -> Changes<Result<CacheChange, Error>> {
         let watcher = self.cache.watcher().clone();
@@ -272,7 +272,7 @@ impl CuratorCache {
             _cache: self.cache.clone(),
             is_live: false,
             stale_count: 0,
-            has_reported_unsupported: false,
+            has_reported_refusal: false,
             ready: None,
         };
         Changes::buffered(Some(subscriber), next_change)
@@ -430,7 +430,7 @@ struct Subscriber {
     seen: Tree,
     is_live: bool,
     stale_count: u64,
-    has_reported_unsupported: bool,
+    has_reported_refusal: bool,
     /// The remaining changes that lead to `seen`, or `None` before the first snapshot.
     ready: Option<Box<dyn Iterator<Item = CacheChange> + Send>>,
 }
@@ -445,8 +445,11 @@ async fn next_change(
                 return Some((Ok(change), Some(subscriber)));
             }
             if let CacheState::Refused(error) = subscriber.watcher.state()
-                && error.code() == Some(zk_client::ErrorCode::UNIMPLEMENTED)
-                && !std::mem::replace(&mut subscriber.has_reported_unsupported, true)
+                && matches!(
+                    error.code(),
+                    Some(ErrorCode::UNIMPLEMENTED | ErrorCode::NO_NODE)
+                )
+                && !std::mem::replace(&mut subscriber.has_reported_refusal, true)
             {
                 return Some((Err(error), Some(subscriber)));
             }

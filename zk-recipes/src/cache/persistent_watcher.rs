@@ -152,6 +152,7 @@ impl PersistentWatcherBuilder {
     /// * [`BadPath`](crate::error::ErrorKind::BadPath) if the path is malformed.
     /// * [`Request`](crate::error::ErrorKind::Request) if the server rejects the watch. Servers
     ///   older than ZooKeeper 3.6 reject it with the [error code](Error::code) `UNIMPLEMENTED`.
+    ///   The code is `NO_NODE` if the client's chroot is missing.
     /// * An [unreachable](Error::is_unreachable) error if the retry policy gives up or the
     ///   [timeout](Operation::timeout) elapses.
     /// * [`Closed`](crate::error::ErrorKind::Closed) if the client is closed.

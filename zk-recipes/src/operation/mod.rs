@@ -19,10 +19,10 @@ use tokio::sync::watch;
 use tokio::task::coop;
 use tokio::time::Instant;
 use zk_client::__private::{ClientExt as _, RetryTracker};
-use zk_client::{Client, Outcome};
+use zk_client::{Client, Outcome, SessionState};
 
 use crate::error::{Error, ErrorKind};
-use crate::session::with_unlimited_retry;
+use crate::session::check_unseen_chroot;
 
 /// How long closing a recipe waits for the server by default.
 pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -249,6 +249,20 @@ impl<'a, T: Send + 'a> Operation<'a, T> {
         self
     }
 
+    /// Makes the shutdown of a recipe with an ephemeral node fail after a rejected login. Unlike a
+    /// closed client, such a client leaves its session and the node behind.
+    pub(crate) fn unless_login_rejected(self) -> Self {
+        let client = self.limits.client.clone();
+        let path = self.limits.path.clone();
+        self.and_then(move |output| {
+            if client.state() != SessionState::AuthFailed {
+                return Ok(output);
+            }
+            let error = Error::closed(&client, path).with_outcome(Outcome::Unknown);
+            Err(error.with_hint("the recipe's node can remain until the session expires"))
+        })
+    }
+
     /// Converts the result, keeping the operation's limits and outcome reporting.
     pub(crate) fn and_then<U: Send + 'a>(
         self,
@@ -376,7 +390,7 @@ async fn after_chroot_check(
     path: Cow<'_, str>,
     work: BoxFuture<'_, Result<(), Error>>,
 ) -> Result<(), Error> {
-    let checked = with_unlimited_retry(&client).check_chroot().await;
+    let checked = check_unseen_chroot(&client).await;
     checked.map_err(|error| Error::from_client(path, error).with_outcome(Outcome::NotDone))?;
     work.await
 }

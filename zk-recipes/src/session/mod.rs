@@ -569,6 +569,20 @@ pub(crate) fn unlimited_retry() -> Retry {
     Retry::new(RetryForever::new(RETRY_DELAY))
 }
 
+/// Fails if the client's chroot is missing, where every recipe would look empty. Sends nothing once
+/// the chroot has been seen.
+///
+/// # Cancellation
+///
+/// Cancel safe.
+pub(crate) async fn check_unseen_chroot(client: &Client) -> Result<(), zk_client::Error> {
+    if client.has_unseen_chroot() {
+        // Boxed so that this rare path does not increase the size of the callers' futures.
+        Box::pin(with_unlimited_retry(client).check_chroot()).await?;
+    }
+    Ok(())
+}
+
 /// Runs `read` behind a sync of `path`, in one round trip. On Apache ZooKeeper, the result can
 /// still be stale.
 ///
