@@ -125,6 +125,8 @@ impl LeaderSelectorHandle {
     ///   The shutdown continues in the background.
     /// * [`Request`](crate::error::ErrorKind::Request) if the server refuses the delete, which is
     ///   retried in the background.
+    /// * An [`is_auth_failed`](Error::is_auth_failed) error if a server has rejected the client's
+    ///   credentials. The node can then remain until the session expires.
     /// * The errors of [`stopped`](Self::stopped), which take precedence.
     ///
     /// # Cancellation
@@ -148,6 +150,7 @@ impl LeaderSelectorHandle {
                 _ => Ok(()),
             }
         })
+        .unless_login_rejected()
     }
 
     fn with_shutdown_timeout<'a, T: Send + 'a>(

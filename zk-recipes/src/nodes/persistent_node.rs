@@ -178,6 +178,8 @@ impl PersistentNode {
     ///   timeout](Operation#shutdown). The node is still deleted in the background.
     /// * [`Closed`](crate::error::ErrorKind::Closed) if the node is not ephemeral and the client is
     ///   closed.
+    /// * An [`is_auth_failed`](Error::is_auth_failed) error if a server has rejected the client's
+    ///   credentials. An ephemeral node can then remain until the session expires.
     ///
     /// # Cancellation
     ///

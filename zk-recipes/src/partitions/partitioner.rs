@@ -176,6 +176,8 @@ impl Partitioner {
     ///   time.
     /// * [`Lost`](ErrorKind::Lost) if the session ends during the shutdown.
     /// * [`Closed`](ErrorKind::Closed) if the client was closed first.
+    /// * An [`is_auth_failed`](Error::is_auth_failed) error if a server has rejected the client's
+    ///   credentials. Its nodes can then remain until the session expires.
     /// * An [unreachable](Error::is_unreachable) error if the [`Operation`] gives up first.
     ///
     /// # Cancellation

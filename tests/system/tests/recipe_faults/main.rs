@@ -34,6 +34,7 @@ mod simulated_parents;
 mod simulated_polling;
 mod simulated_read_only;
 mod simulated_refusals;
+mod simulated_rejected_login;
 mod simulated_request_counts;
 mod simulated_stale_sync;
 mod simulated_transient;
