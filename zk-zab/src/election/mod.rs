@@ -118,7 +118,7 @@ pub struct Election {
     /// The voters that have a configuration which this member cannot adopt (E16).
     reconfig_peers: BTreeSet<ServerId>,
     /// A leader that has sent a configuration which this member cannot parse, and the voters that
-    /// have reported such a configuration since (E16).
+    /// have reported such a configuration since. Each stays until it reports a readable one (E16).
     unreadable_peers: BTreeSet<ServerId>,
     peer_configs: PeerConfigs,
     /// The last reply to each connected non-voter.

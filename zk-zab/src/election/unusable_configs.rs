@@ -12,6 +12,10 @@ impl Election {
     /// Records the configuration `text` in a notification from a voter. Returns `false` if the
     /// notification must be ignored.
     pub(super) fn check_peer_config(&mut self, from: ServerId, text: &[u8]) -> bool {
+        // A notification has the committed configuration, whereas a proposal may never commit.
+        if self.unreadable_peers.contains(&from) && decode_config(text).is_some() {
+            self.unreadable_peers.remove(&from);
+        }
         let own = &self.membership.committed;
         let is_later = peek_version(text) > own.version();
         if self.membership.reconfig_enabled {

@@ -18,7 +18,10 @@ fn reconfig(voters: &[i64], zxid: Zxid) -> Txn {
 }
 
 fn reconfig_to(config: &QuorumConfig) -> Txn {
-    let zxid = config.version();
+    reconfig_with_text(config.version(), config.to_string().into())
+}
+
+fn reconfig_with_text(zxid: Zxid, text: Bytes) -> Txn {
     let header = TxnHeader {
         client_id: SessionId(0),
         cxid: Xid(0),
@@ -28,7 +31,7 @@ fn reconfig_to(config: &QuorumConfig) -> Txn {
     };
     let body = txn::Txn::Reconfig(SetDataTxn {
         path: "/zookeeper/config".into(),
-        data: Some(config.to_string().into()),
+        data: Some(text),
         version: -1,
     });
     let mut bytes = BytesMut::new();
@@ -405,6 +408,11 @@ fn unreadable_config() -> Bytes {
 
 /// Delivers a vote of `from` for itself with `config`, and returns whether the member abstains.
 fn abstains_after_vote(harness: &mut Harness, from: i64, round: i64, config: Bytes) -> bool {
+    vote(harness, from, round, Some(config));
+    abstains(harness)
+}
+
+fn vote(harness: &mut Harness, from: i64, round: i64, config: Option<Bytes>) {
     let notification = Notification {
         state: PeerState::Looking,
         vote: Vote {
@@ -413,12 +421,11 @@ fn abstains_after_vote(harness: &mut Harness, from: i64, round: i64, config: Byt
             peer_epoch: 9,
         },
         round,
-        config: Some(config),
+        config,
         ..Notification::default()
     };
     (harness.member).on_notification(harness.now, ServerId(from), &notification);
     harness.drain_outputs();
-    abstains(harness)
 }
 
 fn abstains(harness: &Harness) -> bool {
@@ -471,6 +478,66 @@ fn e16_member_votes_again_if_only_a_lost_leader_had_that_config() {
     assert!(abstains_after_vote(&mut harness, 1, 50, known.clone()));
     set_connected(&mut harness, 3, false);
     assert!(!abstains_after_vote(&mut harness, 1, 60, known));
+}
+
+#[test]
+fn e16_member_votes_again_if_an_unreadable_proposal_has_not_committed() {
+    let dynamic_member = looking(zxid(1, 0), None);
+    let static_member = Harness::looking(recovered(1..4));
+    for mut harness in [dynamic_member, static_member] {
+        let committed = config(&[1, 2, 3], zxid(1, 0));
+        harness.elect(3);
+        set_connected(&mut harness, 3, true);
+        let leader_info =
+            QuorumMessage::LeaderInfo(zxid(2, 0), LearnerInfo::PROTOCOL, Bytes::new());
+        harness.recv(leader_info);
+        harness.recv(QuorumMessage::Diff(zxid(1, 3)));
+        harness.recv(new_leader(&committed));
+        let txn = reconfig_with_text(zxid(2, 1), unreadable_config());
+        harness.recv(QuorumMessage::Proposal(txn.zxid, txn.bytes));
+        assert!(abstains(&harness));
+
+        let text = committed.to_string().into();
+        assert!(!abstains_after_vote(&mut harness, 3, 50, text));
+    }
+}
+
+#[test]
+fn e16_notification_without_a_readable_config_does_not_end_the_abstention() {
+    let older_unreadable = "server.1=a:1:2;3;4;5\nversion=1";
+    for text in [None, Some(""), Some("version=0"), Some(older_unreadable)] {
+        let mut harness = member_with_unreadable_config();
+        vote(&mut harness, 3, 50, text.map(Bytes::from));
+        assert!(abstains(&harness), "{text:?}");
+    }
+}
+
+#[test]
+fn e16_readable_config_ends_the_abstention_only_for_its_sender() {
+    let mut harness = member_with_unreadable_config();
+    vote(&mut harness, 1, 50, Some(unreadable_config()));
+    let older = Bytes::from(config(&[1, 2, 3], Zxid(0)).to_string());
+    assert!(abstains_after_vote(&mut harness, 3, 60, older.clone()));
+    assert!(!abstains_after_vote(&mut harness, 1, 70, older));
+}
+
+#[test]
+fn e16_member_abstains_again_if_the_readable_config_was_stale() {
+    let mut harness = member_with_unreadable_config();
+    let stale = Bytes::from(config(&[1, 2, 3], zxid(1, 0)).to_string());
+    assert!(!abstains_after_vote(&mut harness, 3, 50, stale));
+    harness.advance_ms(200);
+    let leader_info = QuorumMessage::LeaderInfo(zxid(3, 0), LearnerInfo::PROTOCOL, Bytes::new());
+    harness.recv(leader_info);
+    harness.recv(QuorumMessage::Diff(zxid(1, 3)));
+    harness.recv(QuorumMessage::NewLeader(zxid(3, 0), unreadable_config()));
+    assert!(abstains(&harness));
+    assert!(abstains_after_vote(
+        &mut harness,
+        3,
+        60,
+        unreadable_config()
+    ));
 }
 
 #[test]
