@@ -1,5 +1,6 @@
 //! Client settings as plain data, for reading from the environment or a configuration file.
 
+mod duration;
 mod env;
 mod properties;
 
@@ -8,9 +9,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use jiff::SpanRelativeTo;
-use jiff::fmt::friendly::SpanParser;
-
+pub use self::duration::parse_duration;
 use crate::builder::ClientBuilder;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind};
@@ -227,32 +226,6 @@ impl ClientConfig {
     pub async fn connect(&self) -> Result<Client, Error> {
         self.builder()?.connect().await
     }
-}
-
-/// Parses a duration as it is written in a configuration, such as `500ms`, `5s` or `1m30s`.
-///
-/// # Errors
-///
-/// Fails if the unit is missing or has no fixed length, like a month, or if the duration is not a
-/// whole number of milliseconds.
-pub fn parse_duration(text: &str) -> Result<Duration, ConfigError> {
-    let text = text.trim();
-    if text == "0" {
-        return Ok(Duration::ZERO);
-    }
-    let duration = SpanParser::new()
-        .parse_span(text)
-        .and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours()))
-        .and_then(Duration::try_from)
-        .ok();
-    // Servers only accept whole milliseconds. The value must also fit in a `u64`, so that
-    // adding it to an `Instant` cannot overflow.
-    duration
-        .filter(|duration| {
-            u64::try_from(duration.as_millis())
-                .is_ok_and(|ms| Duration::from_millis(ms) == *duration)
-        })
-        .ok_or_else(|| ConfigError::new("expected a duration such as 500ms, 5s or 2m"))
 }
 
 #[cfg(feature = "rustls-no-provider")]

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::support::{Fixture, words};
+use crate::support::{Fixture, Process, words, zk};
 
 #[test]
 fn usage_errors_suggest_correct_command() {
@@ -55,7 +55,7 @@ fn usage_errors_suggest_correct_command() {
         ),
         (
             "create -t soon /a",
-            "expected a TTL such as 5000 (milliseconds), 5s or 2h; see --help for usage",
+            "5s or 1m30s; a plain number is in milliseconds; see --help for usage",
         ),
         (
             "tree -w /a",
@@ -67,6 +67,31 @@ fn usage_errors_suggest_correct_command() {
         output.assert_status(2);
         output.assert_stderr_ends(&format!("{hint}\n"));
         assert_eq!(output.stderr.lines().count(), 1, "{}", output.stderr);
+    }
+}
+
+#[test]
+fn refused_duration_says_what_to_write() {
+    let fixture = Fixture::start();
+    for (duration, advice) in [
+        ("30,000ms", "without a comma"),
+        ("1,440s", "without a comma"),
+        ("1m, 30s", "without a comma"),
+        ("1.5d", "36h instead of 1.5d"),
+        ("1y", "such as 30d or 365d"),
+    ] {
+        for command in [
+            "lock /a --timeout",
+            "find / --older",
+            "create /a -t",
+            "ls / --session-timeout",
+        ] {
+            let args = [words(command), vec![duration]].concat();
+            fixture.zk(&args).assert_error(2, advice);
+        }
+        let mut command = zk(fixture.addr, &["ls", "/"]);
+        command.env("ZK_CONNECTION_TIMEOUT", duration);
+        Process::spawn(command).finish().assert_error(2, advice);
     }
 }
 

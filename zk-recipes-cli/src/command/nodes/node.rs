@@ -214,7 +214,7 @@ fn parse_ttl(text: &str) -> Result<Duration, String> {
     match text.parse() {
         Ok(ms) => Ok(Duration::from_millis(ms)),
         Err(_) => parse_duration(text)
-            .map_err(|_| "expected a TTL such as 5000 (milliseconds), 5s or 2h".to_owned()),
+            .map_err(|reason| format!("{reason}; a plain number is in milliseconds")),
     }
 }
 
