@@ -71,4 +71,6 @@ async fn empty_data_of_an_older_export_and_an_empty_root_match_null() {
 
     client.create("/chroot", "").await.unwrap();
     fixture.assert_prints("cp -r /a /chroot", "2 created, 1 unchanged\n");
+    fixture.assert_prints("diff /a /chroot", "");
+    fixture.assert_prints("diff /chroot /a", "");
 }

@@ -118,7 +118,8 @@ async fn print_differences(
                 if let Some((Some(left), Some(right))) = pairs.next() {
                     if left.data != right.data {
                         differences.push(DifferenceKind::Data([&left.data, &right.data]));
-                    } else if left.is_null != right.is_null {
+                    } else if left.is_null != right.is_null && node.depth > 0 {
+                        // As in `cp`, a root may have been created only to hold the copy.
                         let side = usize::from(right.is_null == Some(true));
                         differences.push(DifferenceKind::Null(side));
                     }
