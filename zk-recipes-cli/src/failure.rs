@@ -59,7 +59,7 @@ const NO_AUTH_MESSAGE: &str =
 ///
 /// Keep each pattern in sync with the message that it matches. Some of those messages are in
 /// `command::transfer`.
-const TARGET_REPLACEMENTS: [(&str, &str); 4] = [
+const TARGET_REPLACEMENTS: [(&str, &str); 5] = [
     (SERVERS_SOURCE, "--to"),
     (
         NO_AUTH_MESSAGE,
@@ -67,13 +67,15 @@ const TARGET_REPLACEMENTS: [(&str, &str); 4] = [
          user",
     ),
     ("with --auth as", "with --to-auth as"),
+    ("credentials in --auth", "credentials in --to-auth"),
     (
         NO_NODE_MESSAGE,
         "the node does not exist on the --to servers (NoNode); use `ls` to list the existing nodes",
     ),
 ];
 /// Substitutions that replace command-line hints with their `zk shell` equivalents.
-const SHELL_REPLACEMENTS: [(&str, &str); 2] = [
+const SHELL_REPLACEMENTS: [(&str, &str); 3] = [
+    ("credentials in --auth", "credentials from `addauth`"),
     (
         NO_AUTH_MESSAGE,
         "permission denied (NoAuth); use `addauth SCHEME CREDENTIALS` to authenticate",
@@ -244,16 +246,18 @@ impl Failure {
     pub(crate) fn for_target(self, create_chroot: Option<String>) -> Self {
         let mut failure = self.with_chroot_hint(create_chroot);
         failure.is_chroot_missing = false;
-        for (from, to) in TARGET_REPLACEMENTS {
-            failure.message = failure.message.map(|message| message.replace(from, to));
-        }
-        failure
+        failure.with_replacements(&TARGET_REPLACEMENTS)
     }
 
     /// Rewrites the hints in the message for `zk shell`.
-    pub(crate) fn for_shell(mut self) -> Self {
-        for (from, to) in SHELL_REPLACEMENTS {
+    pub(crate) fn for_shell(self) -> Self {
+        self.with_replacements(&SHELL_REPLACEMENTS)
+    }
+
+    fn with_replacements(mut self, replacements: &[(&str, &str)]) -> Self {
+        for (from, to) in replacements {
             self.message = self.message.map(|message| message.replace(from, to));
+            self.notes = self.notes.replace(from, to);
         }
         self
     }

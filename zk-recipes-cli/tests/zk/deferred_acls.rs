@@ -2,31 +2,31 @@
 
 use serde_json::json;
 use testkit::proxy::{Proxy, RequestFate};
-use zk_client::{Acl, OpCode};
+use zk_client::{Acl, ErrorCode, OpCode};
 
 use crate::support::{Fixture, Process, ProcessOutput, assert_contains, words, zk};
 
-const AS_BOB: &str = "--auth digest:bob:secret";
+pub(crate) const AS_BOB: &str = "--auth digest:bob:secret";
 
 /// Returns a line of an export, with the permissions `perms` for anyone.
-fn record(path: &str, perms: &str, next_sequence: Option<u32>) -> String {
+pub(crate) fn record(path: &str, perms: &str, next_sequence: Option<u32>) -> String {
     let acl = json!([{ "scheme": "world", "id": "anyone", "perms": perms }]);
     let record = json!({ "path": path, "data": "x", "acl": acl, "next_sequence": next_sequence });
     format!("{record}\n")
 }
 
 /// Returns an export of two nested parents with `perms`. The inner one has had ten children.
-fn tree(perms: &str) -> String {
+pub(crate) fn tree(perms: &str) -> String {
     record("", perms, None) + &record("/a", perms, Some(10)) + &record("/a/b", perms, None)
 }
 
-fn import(fixture: &Fixture, export: &str, line: &str) -> ProcessOutput {
+pub(crate) fn import(fixture: &Fixture, export: &str, line: &str) -> ProcessOutput {
     fixture.zk_with_input(export.as_bytes(), &words(line))
 }
 
 /// Asserts that the tree at `root` is the one that [`tree`] describes.
 #[track_caller]
-fn assert_restored(fixture: &Fixture, root: &str, perms: &str) {
+pub(crate) fn assert_restored(fixture: &Fixture, root: &str, perms: &str) {
     let exported = fixture.run_ok(&format!("export {root}"));
     let acl = format!(r#"{{"acl":[{{"id":"anyone","perms":"{perms}","scheme":"world"}}],"#);
     let has_acl = |line: &&str| line.starts_with(&acl);
@@ -56,7 +56,7 @@ fn parent_is_not_opened_to_anyone_unless_anyone_may_change_its_acl() {
     let output = import(&fixture, &tree("r"), "import /p");
     output.assert_error(1, "/p/a: permission denied (NoAuth)");
     let remedy = "if /p is an incomplete copy, delete it, and rerun the command with any \
-                  credentials in --auth";
+                  digest credentials in --auth";
     output.assert_stderr_has(remedy);
     assert_contains(&fixture.run_ok("stat /p"), "aclVersion = 0");
 
@@ -104,7 +104,11 @@ fn failure_leaves_no_node_open_to_anyone() {
 
 #[test]
 fn entry_of_an_owner_or_of_another_user_is_not_taken_for_unfinished_work() {
-    for entry in ["digest:eve:aGFzaA==:cdra", "auth::cdrwa"] {
+    for entry in [
+        "digest:eve:aGFzaA==:cdra",
+        "digest:bob:aGFzaA==:cdra",
+        "auth::cdrwa",
+    ] {
         let fixture = Fixture::start();
         fixture.run_ok(&format!("{AS_BOB} create /p x world:anyone:ra,{entry}"));
         let output = import(&fixture, &tree("ra"), &format!("{AS_BOB} import /p"));
@@ -153,6 +157,65 @@ async fn final_acl_is_set_despite_a_lost_request_or_reply() {
         import.finish().assert_exit(0, "");
         assert_restored(&fixture, "/p", "r");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn run_that_is_denied_the_final_acl_fails_and_names_the_node() {
+    let fixture = Fixture::start();
+    let proxy = Proxy::start(fixture.addr);
+    proxy.reject(OpCode::SET_ACL, ErrorCode::NO_AUTH);
+    let line = format!("{AS_BOB} import /p");
+    let mut import = Process::spawn(zk(proxy.addr(), &words(&line)));
+    import.write_stdin(tree("r").as_bytes());
+    let output = import.finish();
+    output.assert_error(1, "zk: /p and 2 more: the ACL still has an entry");
+    output.assert_stderr_has("as the superuser with --overwrite");
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn open_node_is_named_although_the_summary_cannot_be_printed() {
+    let fixture = Fixture::start();
+    let proxy = Proxy::start(fixture.addr);
+    proxy.reject(OpCode::SET_ACL, ErrorCode::NO_AUTH);
+    let mut command = fixture.sh(&format!(r#""$0" {AS_BOB} import /p >/dev/full"#));
+    command.env("ZK_SERVERS", proxy.addr().to_string());
+    let mut import = Process::spawn(command);
+    import.write_stdin(record("", "r", Some(1)).as_bytes());
+    let output = import.finish();
+    output.assert_error(1, "zk: /p: the ACL still has an entry");
+}
+
+#[test]
+fn conflict_at_a_node_that_is_still_open_names_its_entry() {
+    let fixture = Fixture::start();
+    fixture.run_ok(&format!(
+        "{AS_BOB} create /p other world:anyone:r,auth::cdra"
+    ));
+    let before = fixture.run_ok("stat /p");
+    let line = format!("{AS_BOB} import /p");
+    let output = import(&fixture, &record("", "r", None), &line);
+    output.assert_error(1, "zk: /p: the ACL still has an entry");
+    output.assert_stderr_has("/p: node already exists with different data");
+    assert_eq!(fixture.run_ok("stat /p"), before);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_whose_create_has_an_unknown_outcome_is_named() {
+    let fixture = Fixture::start();
+    let proxy = Proxy::start(fixture.addr);
+    let line = format!("{AS_BOB} import /p");
+    let mut command = zk(proxy.addr(), &words(&line));
+    command.env("ZK_CONNECTION_TIMEOUT", "1s");
+    let mut import = Process::spawn(command);
+    let lose_server = async {
+        proxy.refuse(true);
+        proxy.disconnect_all();
+    };
+    let start = async { import.write_stdin(record("", "r", Some(1)).as_bytes()) };
+    tokio::join!(biased; proxy.before_request(OpCode::CREATE2, 1, lose_server), start);
+    let output = import.finish();
+    output.assert_error(69, "zk: /p: the ACL may still have an entry");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -27,6 +27,7 @@ mod locks;
 mod nodes;
 mod null_data;
 mod old_releases;
+mod open_entries;
 mod participants;
 mod read_only;
 mod scripts;

@@ -65,7 +65,7 @@ impl Copy {
             return Err(Failure::usage(format!("{to}: {message}")));
         }
         let target = target_session.unwrap_or(session);
-        let mut writer = Writer::new(target.client()?, to, self.options);
+        let mut writer = Writer::new(target, to, self.options)?;
         let (source, destination) = (Location::new(session, from)?, Location::new(target, to)?);
         let checked = check_no_overlap(
             &source,

@@ -1,21 +1,23 @@
 //! Sets an ACL last if it would deny creating a node's children or advancing its counter.
 //!
 //! Until then the node is open: it has its final ACL and one more entry. That entry is for the
-//! client's authenticated identities or, without any, for anyone. The latter is allowed only if
-//! the final ACL lets anyone change it, so an open node never gives others more than they can take.
+//! command's first digest credential, because others may share a certificate or a SASL login.
+//! Without one it is for anyone, but only if the final ACL lets anyone change it, so an open node
+//! never gives others more than they can take. A superuser opens nothing.
 
 use std::collections::BTreeMap;
 
 use futures_util::stream::{self, StreamExt as _};
 use zk_client::__private::ErrorExt as _;
-use zk_client::{Acl, Client, Error, ErrorCode, Id, Identity, Perms};
+use zk_client::{Acl, Client, Credentials, Error, ErrorCode, Id, Perms};
 
+use super::identities::Identities;
 use crate::failure::Failure;
 
 /// What the rest of a transfer needs on a parent. A rerun reads it, and so does advancing a counter.
 const NEEDED: Perms = Perms(Perms::READ.0 | Perms::CREATE.0 | Perms::DELETE.0);
-/// What an open node gives the client's identities. An owner's entry has WRITE too, so a rerun does
-/// not take that for its own.
+/// What an open node gives the first digest. An owner's entry has WRITE too, so a rerun does not
+/// take that for its own.
 const OWN_PERMS: Perms = Perms(NEEDED.0 | Perms::ADMIN.0);
 /// The number of ACLs that are set at once.
 const MAX_CONCURRENT_WRITES: usize = 128;
@@ -26,50 +28,50 @@ struct Parent {
     is_open: bool,
 }
 
+/// How sure it is that a node is open.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Certainty {
+    Seen,
+    /// A write of the open ACL has an unknown outcome.
+    Possible,
+}
+
 pub(super) struct DeferredAcls<'a> {
     client: &'a Client,
-    /// The client's identities. `None` until an ACL has made it necessary to ask for them.
-    identities: Option<Vec<Identity>>,
+    identities: Identities,
     parents: BTreeMap<String, Parent>,
+    /// The nodes that are or may be open, but were not written. This run must not set their ACLs.
+    unwritten: BTreeMap<String, Certainty>,
 }
 
 impl<'a> DeferredAcls<'a> {
-    pub(super) fn new(client: &'a Client) -> Self {
+    pub(super) fn new(client: &'a Client, auth: &[Credentials]) -> Self {
         Self {
             client,
-            identities: None,
+            identities: Identities::new(auth),
             parents: BTreeMap::new(),
+            unwritten: BTreeMap::new(),
         }
     }
 
-    /// Fetches the client's identities, if it depends on them whether `acl` denies the transfer.
-    pub(super) async fn prepare(&mut self, acl: &[Acl]) -> Result<(), Error> {
-        if self.identities.is_none() && self.may_deny(acl) {
-            self.identities = Some(match self.client.who_am_i().await {
-                // ZooKeeper 3.6 cannot tell.
-                Err(error) if error.code() == Some(ErrorCode::UNIMPLEMENTED) => Vec::new(),
-                identities => identities?,
-            });
+    /// Fetches the client's identities, if it depends on them whether `acl`, which is for the node
+    /// at `path`, denies the transfer.
+    pub(super) async fn prepare(&mut self, path: &str, acl: &[Acl]) -> Result<(), Error> {
+        if self.may_deny(acl) {
+            self.identities.fetch(self.client, path).await?;
         }
         Ok(())
     }
 
-    /// Continues as if without credentials, because the server does not accept them in an ACL.
-    pub(super) fn forget_credentials(&mut self) {
-        if let Some(identities) = &mut self.identities {
-            identities.retain(|identity| !is_authenticated(identity));
-        }
-    }
-
-    fn identities(&self) -> impl Iterator<Item = &Identity> {
-        self.identities.iter().flatten()
-    }
-
-    /// Returns the permissions that `acl` is known to give this client. Matching a subnet, or being
-    /// a superuser, can give it more.
+    /// Returns the permissions that `acl` is known to give this client. Matching a subnet, or a
+    /// digest of another algorithm, can give it more.
     fn granted(&self, acl: &[Acl]) -> Perms {
-        let is_own = |id: &Id| self.identities().any(|identity| matches(identity, id));
-        perms_of(acl, |id| *id == Id::anyone() || is_own(id))
+        if self.identities.is_superuser() {
+            return Perms::ALL;
+        }
+        perms_of(acl, |id| {
+            *id == Id::anyone() || self.identities.contains(id)
+        })
     }
 
     fn may_deny(&self, acl: &[Acl]) -> bool {
@@ -81,14 +83,12 @@ impl<'a> DeferredAcls<'a> {
         if !self.may_deny(acl) {
             return None;
         }
-        let entry = if self.identities().any(is_authenticated) {
-            // The server replaces this entry with one for each identity.
-            Acl {
+        let entry = match self.identities.first_digest() {
+            Some(id) => Acl {
                 perms: OWN_PERMS,
-                ..Acl::creator_all()
-            }
-        } else {
-            entry_for_anyone(acl)?
+                id: id.clone(),
+            },
+            None => entry_for_anyone(acl)?,
         };
         Some([acl, &[entry]].concat())
     }
@@ -98,10 +98,9 @@ impl<'a> DeferredAcls<'a> {
         let Some(added @ [_, ..]) = existing.strip_prefix(acl) else {
             return false;
         };
-        let is_own = |entry: &Acl| {
-            let mut identities = self.identities().filter(|own| is_authenticated(own));
-            entry.perms == OWN_PERMS && identities.any(|own| matches(own, &entry.id))
-        };
+        // Earlier releases added an entry for each identity, and a rerun must remove those too.
+        let is_own =
+            |entry: &Acl| entry.perms == OWN_PERMS && self.identities.may_have_expanded_to(entry);
         added == entry_for_anyone(acl).as_slice() || added.iter().all(is_own)
     }
 
@@ -116,6 +115,11 @@ impl<'a> DeferredAcls<'a> {
         }
     }
 
+    /// Takes note of an open node that has not been written, so that the outcome can name it.
+    pub(super) fn track_unwritten(&mut self, path: &str, certainty: Certainty) {
+        self.unwritten.insert(path.to_owned(), certainty);
+    }
+
     pub(super) fn is_open(&self, path: &str) -> bool {
         self.parents.get(path).is_some_and(|parent| parent.is_open)
     }
@@ -125,9 +129,14 @@ impl<'a> DeferredAcls<'a> {
         if self.is_open(path) || !self.parents.contains_key(path) {
             return denied;
         }
+        let login = if self.identities.has_digest() && self.identities.first_digest().is_none() {
+            "as the superuser; other digest credentials need ZooKeeper 3.7 or later with SHA-1 \
+             digests to set that ACL last"
+        } else {
+            "with any digest credentials in --auth, which let it set that ACL last"
+        };
         denied.with_note(format!(
-            "if {path} is an incomplete copy, delete it, and rerun the command with any \
-             credentials in --auth, which let it set that ACL last"
+            "if {path} is an incomplete copy, delete it, and rerun the command {login}"
         ))
     }
 
@@ -161,15 +170,21 @@ impl<'a> DeferredAcls<'a> {
         let parents = self.parents.iter().rev();
         let parents = parents.filter(|(_, parent)| should_close(parent));
         let writes = parents.map(async |(path, parent)| {
-            let result = set_final_acl(self.client, path, &parent.acl).await;
-            result.map(|()| path.clone())
+            (path.clone(), self.set_final_acl(path, &parent.acl).await)
         });
         let mut results = stream::iter(writes).buffered(MAX_CONCURRENT_WRITES);
         let mut closed = Vec::new();
         let mut outcome = Ok(());
-        while let Some(result) = results.next().await {
+        while let Some((path, result)) = results.next().await {
             match result {
-                Ok(path) => closed.push(path),
+                Ok(()) => closed.push(path),
+                // The other nodes can still be closed.
+                Err(error) if error.is_no_auth() => {
+                    outcome = Err(Failure::new(format!(
+                        "{path}: permission to set the final ACL was denied (NoAuth); rerun the \
+                         command as the superuser with --overwrite"
+                    )));
+                }
                 Err(error) => {
                     outcome = Err(error.into());
                     break;
@@ -183,35 +198,59 @@ impl<'a> DeferredAcls<'a> {
         outcome
     }
 
-    /// Returns a failure that names the nodes that are still open, if there are any.
-    pub(super) fn unfinished(&self) -> Option<Failure> {
-        let mut open = self.parents.iter().filter(|(_, parent)| parent.is_open);
-        let (path, _) = open.next()?;
-        let nodes = match open.count() {
-            0 => path.clone(),
-            others => format!("{path} and {others} more"),
+    async fn set_final_acl(&self, path: &str, acl: &[Acl]) -> Result<(), Error> {
+        let set_acl = || self.client.set_acl(path, acl.to_vec()).send();
+        let mut result = set_acl().await;
+        if result.as_ref().is_err_and(Error::is_temporary) {
+            result = set_acl().await;
+        }
+        match result {
+            Err(error) if error.is_no_node() => Ok(()),
+            // A lost attempt or another run may have closed the node.
+            Err(error) if error.is_no_auth() && self.is_closed(path, acl).await? => Ok(()),
+            result => result.map(drop),
+        }
+    }
+
+    /// Returns whether the node at `path`, whose final ACL is `acl`, is known to be closed.
+    async fn is_closed(&self, path: &str, acl: &[Acl]) -> Result<bool, Error> {
+        match self.client.get_acl(path).await {
+            // The server may mask the ids, so only the number of entries tells.
+            Ok(found) => Ok(found.acl.len() <= acl.len()),
+            Err(error) if error.is_no_node() => Ok(true),
+            // An entry that matches this client would let it read the ACL.
+            Err(error) if error.is_no_auth() => Ok(!self.identities.is_digest_assumed()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns a failure that names the nodes that are still open, and one for those that may be.
+    pub(super) fn unfinished(&self) -> impl Iterator<Item = Failure> {
+        let unwritten = |wanted: Certainty| {
+            let nodes = self.unwritten.iter();
+            nodes.filter_map(move |(path, certainty)| (*certainty == wanted).then_some(path))
         };
-        Some(Failure::new(format!(
-            "{nodes}: the ACL still has an entry that lets this command create children; rerun it \
-             with the same credentials to remove that"
-        )))
+        let parents = self.parents.iter();
+        let open = parents.filter_map(|(path, parent)| parent.is_open.then_some(path));
+        let seen = name_open_nodes(open.chain(unwritten(Certainty::Seen)), "still has");
+        let possible = name_open_nodes(unwritten(Certainty::Possible), "may still have");
+        seen.into_iter().chain(possible)
     }
 }
 
-async fn set_final_acl(client: &Client, path: &str, acl: &[Acl]) -> Result<(), Error> {
-    let set_acl = || client.set_acl(path, acl.to_vec()).send();
-    let mut result = set_acl().await;
-    if result.as_ref().is_err_and(Error::is_temporary) {
-        result = set_acl().await;
-    }
-    match result {
-        // This client may change an open node's ACL, so a lost attempt or another run has closed it.
-        Err(error) if error.is_no_auth() || error.is_no_node() => Ok(()),
-        result => result.map(drop),
-    }
+fn name_open_nodes<'a>(mut paths: impl Iterator<Item = &'a String>, verb: &str) -> Option<Failure> {
+    let path = paths.next()?;
+    let nodes = match paths.count() {
+        0 => path.clone(),
+        others => format!("{path} and {others} more"),
+    };
+    Some(Failure::new(format!(
+        "{nodes}: the ACL {verb} an entry that lets this command create children; rerun it with \
+         the same credentials to remove that"
+    )))
 }
 
-/// Returns the entry that opens a node without credentials, if `acl` lets anyone add it.
+/// Returns the entry that opens a node without a digest, if `acl` lets anyone add it.
 fn entry_for_anyone(acl: &[Acl]) -> Option<Acl> {
     let perms = perms_of(acl, |id| *id == Id::anyone());
     (perms.contains(Perms::ADMIN) && !perms.contains(NEEDED)).then(|| Acl {
@@ -223,17 +262,4 @@ fn entry_for_anyone(acl: &[Acl]) -> Option<Acl> {
 fn perms_of(acl: &[Acl], applies: impl Fn(&Id) -> bool) -> Perms {
     let entries = acl.iter().filter(|entry| applies(&entry.id));
     entries.fold(Perms(0), |perms, entry| perms | entry.perms)
-}
-
-fn is_authenticated(identity: &Identity) -> bool {
-    identity.scheme != "ip"
-}
-
-fn matches(identity: &Identity, id: &Id) -> bool {
-    // The server reports a digest identity without its hash.
-    let user = match id.id.split_once(':') {
-        Some((user, _hash)) if id.scheme == "digest" => user,
-        _ => &id.id,
-    };
-    id.scheme == identity.scheme && user == identity.user
 }

@@ -50,7 +50,7 @@ impl Import {
 
     pub(crate) async fn run(self, session: &Session, output: &mut Output) -> Result<(), Failure> {
         let client = session.client()?;
-        let mut writer = Writer::new(client, &self.path, self.options);
+        let mut writer = Writer::new(session, &self.path, self.options)?;
         let imported = async {
             self.check_file().await?;
             // An import to `/` would create the chroot before the usual check has finished.

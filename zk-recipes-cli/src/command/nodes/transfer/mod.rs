@@ -7,6 +7,7 @@
 mod copy;
 mod deferred_acls;
 mod export;
+mod identities;
 mod import;
 mod node_writer;
 mod overlap;

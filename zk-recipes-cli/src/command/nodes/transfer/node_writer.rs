@@ -131,7 +131,7 @@ impl<'a> NodeWriter<'a> {
         open_acl: Option<&[Acl]>,
     ) -> Result<Written, WriteError> {
         let overwrite = self.overwrite;
-        let conflict = |reason| Ok((WriteResult::Conflict(reason), false));
+        let conflict = |reason, is_open| Ok((WriteResult::Conflict(reason), is_open));
         let hidden = |reason| Ok((WriteResult::Hidden(reason), false));
         // Another run sets the ACL last, so read that first.
         let (existing, data) = tokio::join!(
@@ -144,7 +144,7 @@ impl<'a> NodeWriter<'a> {
             existing => existing?,
         };
         if existing.stat.ephemeral_owner.0 != 0 {
-            return conflict(CONFLICT_EPHEMERAL);
+            return conflict(CONFLICT_EPHEMERAL, false);
         }
         let (has_same_data, has_same_bytes) = match data {
             Ok(data) => (
@@ -168,10 +168,10 @@ impl<'a> NodeWriter<'a> {
             return hidden(HIDDEN_ACL);
         }
         if !overwrite && has_same_bytes && has_same_acl {
-            return conflict(CONFLICT_NULL);
+            return conflict(CONFLICT_NULL, is_open);
         }
         if !overwrite {
-            return conflict(CONFLICT_DIFFERS);
+            return conflict(CONFLICT_DIFFERS, is_open);
         }
         if has_same_acl {
             let client = self.client_for(record);
