@@ -232,27 +232,27 @@ async fn atomic_value_in_a_container_can_be_deleted() {
 async fn root_of_a_missing_namespace_is_created_with_its_data_and_lasts() {
     let server = start_reaping_server().await;
     let client = server.client(LONG_SESSION).await;
-    let view = |name: &str| client.with_namespace(format!("/{name}/root")).unwrap();
+    let view = |name: &str| client.with_namespace(format!("/{name}/ns")).unwrap();
 
     ok(view("plain").create("/", "data").with_parents()).await;
-    assert_eq!(ok(client.get_data("/plain/root")).await.data, "data");
+    assert_eq!(ok(client.get_data("/plain/ns")).await.data, "data");
     let sequential = view("sequential");
     let create = sequential.create("/", "").with_parents();
     ok(create.mode(CreateMode::PersistentSequential)).await;
-    assert_eq!(child_names(&client, "/sequential/root").await.len(), 1);
+    assert_eq!(child_names(&client, "/sequential/ns").await.len(), 1);
 
     let barrier = DistributedBarrier::new(&view("barrier"), "/").unwrap();
     ok(barrier.set()).await;
     // The server deletes a container only once it has had a child.
-    ok(client.create("/barrier/root/child", "")).await;
-    ok(client.delete("/barrier/root/child")).await;
+    ok(client.create("/barrier/ns/child", "")).await;
+    ok(client.delete("/barrier/ns/child")).await;
     for write in WRITES {
         ok(write.apply(&view(&format!("{write:?}")), "/")).await;
     }
     wait_for_reaper(&client).await;
     assert_times_out(barrier.wait_timeout(Duration::ZERO)).await;
     for write in WRITES {
-        let path = format!("/{write:?}/root");
+        let path = format!("/{write:?}/ns");
         let node = ok(client.get_data(&path)).await;
         assert_eq!(node.data.last(), Some(&VALUE), "{write:?}");
     }

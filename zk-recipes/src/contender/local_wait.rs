@@ -53,7 +53,7 @@ impl WaitQueue {
 
     /// Waits until `timeout` has expired, the line has contended, and the server has replied since.
     ///
-    /// While the first call has no node, the lock may be free, and the caller could go on to take
+    /// While the first call has no node, the lock may be free, and the caller could then take
     /// the read lock ahead of it. Without a reply, the tasks ahead may be stuck in an outage rather
     /// than behind a holder.
     ///

@@ -17,6 +17,7 @@ use tower::{BoxError, Service};
 use super::{ServiceCache, ServiceInstance};
 use crate::cache::parsed_children::Subscriber;
 use crate::cache::snapshot::Delta;
+use crate::debug::debug_fields;
 use crate::error::Error;
 use crate::session::backoff::{Backoff, MAX_DELAY};
 use crate::stream::Changes;
@@ -36,12 +37,15 @@ type Update<S> = Change<String, ServiceEndpoint<S>>;
 /// a refusal, it gets a placeholder that fails each call with the [`Error`], until a retry
 /// succeeds. The stream itself does not yield that error, because tower's `Buffer` would never
 /// recover from it. It yields an error only when the client is closed or has failed, and then ends.
-#[derive(Debug)]
 #[must_use = "streams do nothing unless polled"]
 pub struct ServiceEndpoints<S> {
     current: std::vec::IntoIter<Update<S>>,
     batches: Changes<Result<Vec<Update<S>>, Error>>,
 }
+
+debug_fields!(ServiceEndpoints<S>, |endpoints| {
+    unread: endpoints.current.len()
+});
 
 // The services are never pinned.
 impl<S> Unpin for ServiceEndpoints<S> {}

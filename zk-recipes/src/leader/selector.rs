@@ -123,7 +123,7 @@ struct Options {
 }
 
 /// A builder for a [`LeaderSelector`], created by [`LeaderSelector::builder`].
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[must_use = "a builder does nothing until `build` is called"]
 pub struct LeaderSelectorBuilder {
     client: Client,
@@ -132,6 +132,11 @@ pub struct LeaderSelectorBuilder {
     wording: &'static Wording,
     options: Options,
 }
+
+debug_fields!(LeaderSelectorBuilder, |builder| {
+    path: builder.path,
+    id: builder.id
+});
 
 impl LeaderSelectorBuilder {
     #[cfg(feature = "partitions")]

@@ -43,7 +43,7 @@ impl Identities {
         }
     }
 
-    /// Asks the server, unless it has already answered. `path` is a node of the transfer.
+    /// Asks the server, unless it has already replied. `path` is a node of the transfer.
     pub(super) async fn fetch(&mut self, client: &Client, path: &str) -> Result<(), Error> {
         if self.reported.is_some() {
             return Ok(());
@@ -123,7 +123,7 @@ impl Identities {
 /// entry for it.
 ///
 /// The question is a transaction that creates a node which only `id` may read, and checks it for a
-/// version that it cannot have. It always fails, and its error is the answer. It goes to the
+/// version that it cannot have. It always fails, and its error is the result. It goes to the
 /// nearest node at or above `path` that accepts a child.
 async fn probe_digest(client: &Client, mut path: &str, id: &Id) -> Result<DigestMatch, Error> {
     let entry = Acl {
