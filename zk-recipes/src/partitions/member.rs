@@ -408,16 +408,15 @@ impl Member {
         let path = self.paths.root.as_path();
         let token = guard.fencing_token();
         let activity = telemetry::partitions::task(path, name, token.get());
-        // A task that cancels its own token, as to stop a helper, must not hide its failure.
-        let task_token = cancellation.child_token();
         let partition = Partition {
             name: name.clone(),
             guard,
-            cancellation: task_token.clone(),
+            // A task that cancels its own token, as to stop a helper, must not hide its failure.
+            cancellation: cancellation.child_token(),
         };
         let task = async {
             task.call(partition).instrument(activity.span()).await?;
-            if task_token.is_cancelled() {
+            if cancellation.is_cancelled() {
                 return Ok(());
             }
             Err("the task returned before it was canceled".to_owned())

@@ -61,8 +61,9 @@ impl Partition {
     /// before the [safety deadline](zk_client::Client::safe_for). The task is dropped after the
     /// [grace period](super::PartitionerBuilder::grace_period), or as soon as the lock may be lost.
     ///
-    /// The task may cancel the token itself, as to stop a helper. That does not start the grace
-    /// period, and an error or a panic still counts as a failure.
+    /// Only the member's cancellation counts: a task that cancels the token itself and returns has
+    /// failed. To stop a helper, prefer a [`child_token`](CancellationToken::child_token), so that
+    /// the task still sees a handover.
     pub fn cancellation_token(&self) -> &CancellationToken {
         &self.cancellation
     }

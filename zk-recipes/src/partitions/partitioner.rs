@@ -261,8 +261,8 @@ impl PartitionerBuilder {
     /// Joins the group in the background, and returns immediately.
     ///
     /// Whenever the member gains a partition, it calls a new clone of `task` on a new tokio task.
-    /// The task should run until its [token](Partition::cancellation_token) is canceled. If it
-    /// fails, panics or returns before then, the member reports that, and restarts it after a
+    /// The task should run until the member cancels its [token](Partition::cancellation_token). If
+    /// it fails, panics or returns before then, the member reports that, and restarts it after a
     /// backoff of 250 ms to 10 s. After at least three failures in a row, over at least ten
     /// seconds, the partition is [failing](super::Share::failing) and moves to another member.
     ///

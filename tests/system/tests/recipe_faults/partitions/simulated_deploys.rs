@@ -355,18 +355,20 @@ async fn partitions_leave_a_failing_member_until_it_is_replaced() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn task_that_cancels_its_own_token_and_fails_loses_its_partition() {
-    let group = Group::new(4);
-    let healthy = group.join(0).await;
-    group.owners.settle(4, [0]).await;
-    let task = async |partition: Partition| {
-        let _stop_helpers = partition.cancellation_token().drop_guard_ref();
-        sleep(SECOND).await;
-        Err("disk full".to_owned())
-    };
-    let _broken = group.owners.join_with(1, group.builder(1).await, task);
-    sleep(SECOND * 30).await;
-    assert_eq!(healthy.owned().len(), 4);
+async fn task_that_cancels_its_own_token_and_ends_loses_its_partition() {
+    for result in [Err("disk full".to_owned()), Ok(())] {
+        let group = Group::new(4);
+        let healthy = group.join(0).await;
+        group.owners.settle(4, [0]).await;
+        let task = async move |partition: Partition| {
+            let _stop_helpers = partition.cancellation_token().drop_guard_ref();
+            sleep(SECOND).await;
+            result
+        };
+        let _broken = group.owners.join_with(1, group.builder(1).await, task);
+        sleep(SECOND * 30).await;
+        assert_eq!(healthy.owned().len(), 4);
+    }
 }
 
 #[tokio::test(start_paused = true)]
