@@ -108,6 +108,7 @@ async fn handles_are_short_and_show_no_data() -> Result<(), Error> {
     }
     let cache = CuratorCache::start(&client, "/tree")?;
     cache.wait_live().await?;
+    keep!(cache.snapshot());
     keep!(cache, PersistentWatcher::start(&client, "/tree").await?);
     keep!(PersistentNode::start(&client, "/node", SECRET)?);
     keep!(GroupMember::join(&client, "/group", "a", SECRET)?);

@@ -347,10 +347,12 @@ fn children<'t>(tree: &'t Tree, path: &str) -> impl Iterator<Item = CachedNode> 
 /// An immutable point-in-time view of a [`CuratorCache`].
 ///
 /// Created by [`CuratorCache::snapshot`]. Cloning is cheap.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct CacheSnapshot {
     tree: Tree,
 }
+
+debug_fields!(CacheSnapshot, |snapshot| { len: snapshot.len() });
 
 impl CacheSnapshot {
     /// Returns the node at `path`, or `None` if it is not in the snapshot.

@@ -122,7 +122,8 @@ impl ScheduledJob {
     /// * The errors of [`Guard::release`](crate::Guard::release) if the replica held the lock.
     /// * [`Request`](ErrorKind::Request) if the outcome of a run could not be recorded, or if the
     ///   replica has already stopped because the server is unsupported.
-    /// * [`Closed`](ErrorKind::Closed) if the client was closed first.
+    /// * [`Closed`](ErrorKind::Closed) if the client was closed first, or an
+    ///   [`is_auth_failed`](Error::is_auth_failed) error if its credentials were rejected first.
     /// * An [unreachable](Error::is_unreachable) error if the [`Operation`] gives up first.
     ///
     /// # Cancellation

@@ -73,7 +73,8 @@ pub enum CacheState {
     /// The cache keeps its contents in the meantime, and reloads as soon as the client reconnects.
     Stale,
     /// The server rejected a request to read or watch the cache's root node, or the reply exceeded
-    /// the client's size limit. Servers older than ZooKeeper 3.6 always reject the watch.
+    /// the client's size limit. Servers older than ZooKeeper 3.6 always reject the watch. A
+    /// missing chroot is reported in the same way.
     ///
     /// The cache retries with exponential backoff and keeps its current contents in the meantime.
     Refused(Error),

@@ -714,6 +714,7 @@ async fn apply(
 impl<T> fmt::Debug for Delivery<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Delivery")
+            .field("queue_path", &self.queue_path())
             .field("node", &self.node())
             .field("attempt", &self.attempt())
             .finish_non_exhaustive()
