@@ -26,13 +26,21 @@ use zk_proto::Id;
 #[must_use]
 #[doc(alias("generateDigest", "make_digest_acl", "make_digest_acl_credential"))]
 pub fn digest_id(user: &str, password: &str) -> Id {
-    let mut hash = Sha1::new();
-    for part in [user, ":", password] {
-        hash.update(part);
-    }
+    hashed_id(user, &format!("{user}:{password}"))
+}
+
+/// Returns the identity that a server gives a client with these `digest` credentials, which need
+/// not contain a colon.
+#[must_use]
+pub fn digest_id_of_credentials(credentials: &str) -> Id {
+    let user = credentials.split(':').next().unwrap_or_default();
+    hashed_id(user, credentials)
+}
+
+fn hashed_id(user: &str, credentials: &str) -> Id {
     Id {
         scheme: "digest".into(),
-        id: format!("{user}:{}", STANDARD.encode(hash.finalize())).into(),
+        id: format!("{user}:{}", STANDARD.encode(Sha1::digest(credentials))).into(),
     }
 }
 

@@ -36,7 +36,12 @@ pub(crate) fn assert_restored(fixture: &Fixture, root: &str, perms: &str) {
 
 #[test]
 fn read_only_parents_are_restored_and_copied() {
-    for (perms, options) in [("ra", "--quiet"), ("ra", AS_BOB), ("r", AS_BOB)] {
+    for (perms, options) in [
+        ("ra", "--quiet"),
+        ("ra", AS_BOB),
+        ("r", AS_BOB),
+        ("r", "--auth digest:no-colon"),
+    ] {
         let fixture = Fixture::start();
         let line = format!("{options} import /p");
         import(&fixture, &tree(perms), &line).assert_exit(0, "");

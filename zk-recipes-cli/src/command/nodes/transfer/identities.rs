@@ -3,8 +3,8 @@
 //! The server reports digest identities without their hashes. The command computes those from its
 //! credentials with SHA-1, which is only the default algorithm.
 
-use zk_client::__private::ErrorExt as _;
-use zk_client::{Acl, Client, Credentials, Error, ErrorCode, Id, Identity, Perms, digest_id};
+use zk_client::__private::{ErrorExt as _, digest_id_of_credentials};
+use zk_client::{Acl, Client, Credentials, Error, ErrorCode, Id, Identity, Perms};
 
 use super::sequence::STEP_NODE;
 use super::{join_path, parent_path};
@@ -33,8 +33,7 @@ impl Identities {
         let digests = auth
             .iter()
             .filter(|credentials| credentials.scheme() == "digest")
-            .filter_map(|credentials| credentials.expose_secret().split_once(':'))
-            .map(|(user, password)| digest_id(user, password))
+            .map(|credentials| digest_id_of_credentials(credentials.expose_secret()))
             .collect();
         Self {
             digests,
