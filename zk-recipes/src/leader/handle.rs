@@ -13,6 +13,7 @@ use super::{LeaderSelector, LeaderState};
 use crate::debug::debug_fields;
 use crate::error::{Error, LossReason};
 use crate::operation::{Operation, SHUTDOWN_TIMEOUT, task_result};
+use crate::session::check_login;
 use crate::stream::Changes;
 
 /// A handle to a running selector, returned by [`LeaderSelector::spawn`].
@@ -136,10 +137,10 @@ impl LeaderSelectorHandle {
     pub fn shutdown(&self) -> Operation<'_, ()> {
         self.with_shutdown_timeout(async {
             self.shutdown.token().cancel();
-            let Some(node) = self.result().await? else {
-                return Ok(());
-            };
             let queue = &self.selector.candidate.queue;
+            let Some(node) = self.result().await? else {
+                return check_login(&queue.client, queue.path());
+            };
             queue.flush_deletes().await;
             // Delete the node once more to learn the result. If the server refused the background
             // delete, it refuses this one too. If that delete succeeded, this one gets `NoNode`.
@@ -147,10 +148,9 @@ impl LeaderSelectorHandle {
                 Err(error) if error.code().is_some() && !error.is_no_node() => {
                     Err(Error::from_write(queue.path(), error))
                 }
-                _ => Ok(()),
+                _ => check_login(&queue.client, queue.path()),
             }
         })
-        .unless_login_rejected()
     }
 
     fn with_shutdown_timeout<'a, T: Send + 'a>(

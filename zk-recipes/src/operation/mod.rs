@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tokio::task::coop;
 use tokio::time::Instant;
 use zk_client::__private::{ClientExt as _, RetryTracker};
-use zk_client::{Client, Outcome, SessionState};
+use zk_client::{Client, Outcome};
 
 use crate::error::{Error, ErrorKind};
 use crate::session::check_unseen_chroot;
@@ -247,20 +247,6 @@ impl<'a, T: Send + 'a> Operation<'a, T> {
     pub(crate) fn in_chroot(mut self) -> Self {
         self.limits.needs_chroot = true;
         self
-    }
-
-    /// Makes the shutdown of a recipe with an ephemeral node fail after a rejected login. Unlike a
-    /// closed client, such a client leaves its session and the node behind.
-    pub(crate) fn unless_login_rejected(self) -> Self {
-        let client = self.limits.client.clone();
-        let path = self.limits.path.clone();
-        self.and_then(move |output| {
-            if client.state() != SessionState::AuthFailed {
-                return Ok(output);
-            }
-            let error = Error::closed(&client, path).with_outcome(Outcome::Unknown);
-            Err(error.with_hint("the recipe's node can remain until the session expires"))
-        })
     }
 
     /// Converts the result, keeping the operation's limits and outcome reporting.

@@ -583,6 +583,16 @@ pub(crate) async fn check_unseen_chroot(client: &Client) -> Result<(), zk_client
     Ok(())
 }
 
+/// Fails the shutdown of a recipe with an ephemeral node after a rejected login. Unlike a closed
+/// client, such a client leaves its session and the node behind.
+pub(crate) fn check_login(client: &Client, path: impl AsRef<str>) -> Result<(), Error> {
+    if client.state() != SessionState::AuthFailed {
+        return Ok(());
+    }
+    let error = Error::closed(client, path).with_outcome(Outcome::Unknown);
+    Err(error.with_hint("the recipe's node can remain until the session expires"))
+}
+
 /// Runs `read` behind a sync of `path`, in one round trip. On Apache ZooKeeper, the result can
 /// still be stale.
 ///

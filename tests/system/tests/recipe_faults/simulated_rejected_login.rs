@@ -114,3 +114,13 @@ async fn node_or_latch_closes_after_its_client() {
         assert!(shutdown.await.is_ok(), "{recipe}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn latch_that_has_left_is_not_failed_by_a_later_rejection() {
+    let (_server, _proxy, client) = simulate(TICK, LONG_SESSION).await;
+    let latch = LeaderLatch::start(&client, PATH).unwrap();
+    drop(ok(latch.leadership()).await);
+    ok(latch.close()).await;
+    fails(client.add_auth("unknown", "secret")).await;
+    assert!(latch.close().await.is_ok());
+}
