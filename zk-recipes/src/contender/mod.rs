@@ -534,10 +534,7 @@ impl Contender {
             let mut children = listing.children;
             self.check_for_other_recipes(&children).await?;
             if let Some(line) = &self.line {
-                line.on_contended();
-                if children.iter().any(|name| self.queue.rules.is_reader(name)) {
-                    line.on_reader_seen();
-                }
+                line.on_listing(children.iter().any(|name| self.queue.rules.is_reader(name)));
             }
 
             let queue = &self.queue;

@@ -60,9 +60,10 @@ impl SharedLine {
         }
     }
 
-    /// Records that a writer in this line has seen a reader's node.
-    pub(crate) fn on_reader_seen(&self) {
-        self.update(|state| state.line.on_reader_seen());
+    /// Records that a call in this line has a node, and whether its listing shows a reader.
+    pub(crate) fn on_listing(&self, has_reader: bool) {
+        self.on_contended();
+        self.update(|state| state.line.on_listing(has_reader));
     }
 
     /// Applies `change`, and wakes the calls that it has brought to the front.
@@ -132,6 +133,11 @@ impl Turn {
         if !has_contended {
             contended.await;
         }
+    }
+
+    /// Records that the call has sent its first request, so that the next writer may follow it.
+    pub(crate) fn on_sent(&self) {
+        self.line.update(|state| state.line.on_sent(self.call()));
     }
 
     /// Records that the call has got what it waited for.

@@ -12,9 +12,10 @@
 //! oldest, and a promoted place promotes no other. Each call ahead of the patient one therefore
 //! brings at most four calls to the front.
 //!
-//! **Once a writer has seen a reader, it is the turn of the first [`MAX_WRITERS`] calls.** Readers
-//! do not wait in a line, so writers that queued one at a time would each wait for a new batch of
-//! them.
+//! **While a line's writers see readers, it is the turn of the first [`MAX_WRITERS`].** Readers do
+//! not wait in a line, so writers that queued one at a time would each wait for a new batch of
+//! them. The latest listing decides, because an overloaded line is never empty. Each writer waits
+//! for the request of the one ahead, so their nodes are in the order of the line.
 
 #[cfg(test)]
 mod tests;
@@ -37,6 +38,8 @@ struct Place {
     call: CallId,
     /// Whether a promotion has inserted this place.
     is_promoted: bool,
+    /// Whether the call has sent its first request.
+    has_sent: bool,
 }
 
 /// The calls that wait for something that only one of them can use at a time.
@@ -48,13 +51,15 @@ pub(super) struct Line {
     ranks: BTreeMap<CallId, Rank>,
     last_id: u64,
     has_contended: bool,
-    has_seen_reader: bool,
+    sees_readers: bool,
 }
 
 impl Line {
     /// Returns the calls whose turn it is. The first keeps its turn until it leaves.
     pub(super) fn front(&self) -> impl Iterator<Item = CallId> {
-        let count = if self.has_seen_reader { MAX_WRITERS } else { 1 };
+        let limit = if self.sees_readers { MAX_WRITERS } else { 1 };
+        let ahead = self.places.values().take(limit - 1);
+        let count = 1 + ahead.take_while(|place| place.has_sent).count();
         self.places.values().take(count).map(|place| place.call)
     }
 
@@ -67,8 +72,15 @@ impl Line {
         self.has_contended = true;
     }
 
-    pub(super) fn on_reader_seen(&mut self) {
-        self.has_seen_reader = true;
+    /// Records whether a call that has a node has found a reader in the queue.
+    pub(super) fn on_listing(&mut self, has_reader: bool) {
+        self.sees_readers = has_reader;
+    }
+
+    /// Records that `call` has sent its first request, which those of later calls will follow.
+    pub(super) fn on_sent(&mut self, call: CallId) {
+        let place = self.places.get_mut(&self.ranks[&call]);
+        place.expect("each call has a place").has_sent = true;
     }
 
     /// Adds a call at the back.
@@ -79,6 +91,7 @@ impl Line {
         let place = Place {
             call,
             is_promoted: false,
+            has_sent: false,
         };
         self.insert(rank, place);
         call
@@ -100,8 +113,9 @@ impl Line {
         let oldest = self.ranks.range(..call).next().map(|(_, rank)| *rank);
         let last = self.places.last_key_value().map(|(rank, _)| *rank);
         let heir = oldest.into_iter().chain(last).find(|heir| *heir > rank);
-        if let Some(Place { call, .. }) = heir.and_then(|heir| self.places.remove(&heir)) {
-            self.insert(rank, Place { call, ..place });
+        if let Some(mut heir) = heir.and_then(|heir| self.places.remove(&heir)) {
+            heir.is_promoted = place.is_promoted;
+            self.insert(rank, heir);
         }
     }
 

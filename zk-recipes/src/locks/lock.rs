@@ -201,7 +201,10 @@ impl QueueLock {
             if !self.queue.wait_in_line(&turn, timed_out).await? {
                 return Ok(None);
             }
-            let hold = Box::pin(join_queue(Some(Arc::clone(turn.line())))).await?;
+            let hold = Box::pin(join_queue(Some(Arc::clone(turn.line()))));
+            // Requests are sent in poll order.
+            let (hold, ()) = tokio::join!(biased; hold, async { turn.on_sent() });
+            let hold = hold?;
             if let Some(hold) = &hold {
                 turn.on_served();
                 hold.keep_until_ended(turn);

@@ -91,8 +91,8 @@ fn mutex_rules(name: impl Into<String>) -> QueueRules {
 ///
 /// A client has one node in the queue, and its other tasks wait in a line in memory, whichever
 /// instance they use. Clients therefore take turns, and [`participants`](Self::participants) lists
-/// one contender for each. The same applies to the waiters of a semaphore, and to write locks until
-/// a writer [meets a reader](super::InterProcessReadWriteLock).
+/// one contender for each. The same applies to the waiters of a semaphore, and to write locks that
+/// have [no readers](super::InterProcessReadWriteLock).
 ///
 /// The line is in FIFO order, except that a call that times out or is dropped leaves its place to
 /// the last in line. That keeps an overloaded lock from serving only calls that are about to time

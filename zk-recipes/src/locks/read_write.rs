@@ -21,8 +21,8 @@ use crate::operation::Operation;
 ///
 /// Contenders are served in the order of their nodes: a reader waits for the writers ahead of it,
 /// and a writer for everyone ahead. A writer has no node while it
-/// [waits in memory](crate::InterProcessMutex#many-waiters), so a later reader can go first. Once a
-/// writer has seen a reader, the first 16 waiting writers of its client have nodes.
+/// [waits in memory](crate::InterProcessMutex#many-waiters), so a later reader can go first. While
+/// its writers see readers, the first 16 waiting writers of a client have nodes.
 ///
 /// The node layout is compatible with Curator's `InterProcessReadWriteLock`.
 ///

@@ -77,10 +77,16 @@ fn promoted_call_and_its_replacement_promote_no_other() {
 fn reader_gives_the_first_writers_their_turn_however_long_the_line_is() {
     let (mut line, calls) = line_of::<100>();
     assert!(line.front().eq([calls[0]]));
-    line.on_reader_seen();
+    line.on_listing(true);
+    for sent in 0..MAX_WRITERS {
+        assert_eq!(line.front().collect::<Vec<_>>(), calls[..=sent]);
+        line.on_sent(calls[sent]);
+    }
     assert_eq!(line.front().collect::<Vec<_>>(), calls[..MAX_WRITERS]);
     line.finish(calls[0]);
     assert_eq!(line.front().collect::<Vec<_>>(), calls[1..=MAX_WRITERS]);
+    line.on_listing(false);
+    assert!(line.front().eq([calls[1]]));
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -221,7 +227,7 @@ proptest! {
         }
         model.join();
         model.line.on_contended();
-        model.line.on_reader_seen();
+        model.line.on_listing(true);
         while model.line.first().is_some() {
             model.apply(Event::FirstGivesUp, None);
         }

@@ -6,8 +6,8 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use tests::recipe_support::locks::{LOCK_PATH, simulated_server, spawn_acquire};
 use tests::recipe_support::{assert_times_out, child_names, ok};
-use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::task::{JoinSet, yield_now};
+use tokio::time::{sleep, timeout};
 use zk_client::Client;
 use zk_recipes::locks::InterProcessReadWriteLock;
 
@@ -15,6 +15,7 @@ use super::simulated_handoff::{SETTLE, connect};
 
 const MAX_WRITER_NODES: usize = 16;
 const WRITERS: usize = 40;
+const SECOND: Duration = Duration::from_secs(1);
 
 fn new_lock(client: &Client) -> InterProcessReadWriteLock {
     InterProcessReadWriteLock::new(client, LOCK_PATH).unwrap()
@@ -31,21 +32,23 @@ async fn count_writer_nodes(client: &Client) -> usize {
     nodes
 }
 
-#[tokio::test(start_paused = true)]
-async fn writers_keep_their_rate_beside_readers() {
+/// Returns how many writes fail in ten seconds, beside `readers` that pause for up to `max_pause`.
+async fn count_failed_writes(readers: u32, max_pause: Duration) -> usize {
     const READ: Duration = Duration::from_millis(100);
     const WRITES_PER_SECOND: u32 = 20;
-    const SECOND: Duration = Duration::from_secs(1);
+    let mut rng = fastrand::Rng::with_seed(testkit::seed());
     let server = simulated_server();
-    let mut readers = JoinSet::<()>::new();
-    for _ in 0..4 {
+    let mut reads = JoinSet::<()>::new();
+    for _ in 0..readers {
         let lock = new_lock(&connect(&server).await.0);
-        readers.spawn(async move {
+        let mut rng = rng.fork();
+        reads.spawn(async move {
             loop {
                 lock.read_lock().with_lock(|_| sleep(READ)).await.unwrap();
+                sleep(max_pause.mul_f64(rng.f64())).await;
             }
         });
-        sleep(READ / 4).await;
+        sleep(READ / readers).await;
     }
     let lock = new_lock(&connect(&server).await.0);
     let mut writes = JoinSet::new();
@@ -55,7 +58,64 @@ async fn writers_keep_their_rate_beside_readers() {
         sleep(SECOND / WRITES_PER_SECOND).await;
     }
     let results = writes.join_all().await;
-    assert_eq!(results.iter().filter(|write| write.is_err()).count(), 0);
+    results.iter().filter(|write| write.is_err()).count()
+}
+
+#[tokio::test(start_paused = true)]
+async fn writers_keep_their_rate_beside_readers() {
+    for readers in [1, 8] {
+        for max_pause in [0, 20, 200].map(Duration::from_millis) {
+            let failed = count_failed_writes(readers, max_pause).await;
+            assert_eq!(failed, 0, "{readers} readers, {max_pause:?}");
+        }
+    }
+}
+
+/// With 16 nodes for each client, every listing is long and every timeout costs two transactions.
+#[tokio::test(start_paused = true)]
+async fn line_that_is_never_empty_returns_to_one_node_after_the_last_reader() {
+    let server = simulated_server();
+    let (client, _proxy) = connect(&server).await;
+    let reader = ok(new_lock(&client).read_lock().acquire()).await;
+    let mut writers = JoinSet::<()>::new();
+    for _ in 0..WRITERS {
+        let lock = new_lock(&client);
+        writers.spawn(async move {
+            loop {
+                lock.write_lock()
+                    .with_lock(|_| sleep(SETTLE))
+                    .await
+                    .unwrap();
+            }
+        });
+    }
+    sleep(SETTLE).await;
+    assert_eq!(
+        child_names(&client, LOCK_PATH).await.len(),
+        1 + MAX_WRITER_NODES
+    );
+    drop(reader);
+    sleep(20 * SETTLE).await;
+    assert!(child_names(&client, LOCK_PATH).await.len() <= 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn writers_queue_in_the_order_of_their_calls_whichever_runs_first() {
+    let (client, _proxy) = connect(&simulated_server()).await;
+    let lock = new_lock(&client);
+    let reader = ok(lock.read_lock().acquire()).await;
+    let first = spawn_acquire(&lock);
+    yield_now().await;
+    let mut second = pin!(lock.write_lock().acquire());
+    assert!(second.as_mut().now_or_never().is_none());
+    let third = spawn_acquire(&lock);
+    // As if the second call's thread were not scheduled for a while.
+    sleep(SETTLE).await;
+    timeout(SETTLE, &mut second).await.unwrap_err();
+    assert_eq!(child_names(&client, LOCK_PATH).await.len(), 4);
+    drop((reader, first));
+    let _second = ok(second).await;
+    assert!(!third.is_finished());
 }
 
 #[tokio::test(start_paused = true)]
@@ -64,15 +124,8 @@ async fn first_writers_have_nodes_behind_a_reader_until_their_line_is_empty() {
     let (client, _proxy) = connect(&server).await;
     let theirs = new_lock(&connect(&server).await.0);
     let reader = ok(theirs.read_lock().acquire()).await;
-    // This guard outlives its turn, and must not keep the line from forgetting the reader.
-    let lost = spawn_acquire(&new_lock(&client));
-    sleep(SETTLE).await;
     assert_eq!(count_writer_nodes(&client).await, MAX_WRITER_NODES);
     ok(reader.release()).await;
-    let lost = ok(lost).await.unwrap();
-    ok(client.delete(lost.path())).await;
-    lost.lost().await;
-
     let _writer = ok(theirs.write_lock().acquire()).await;
     assert_eq!(count_writer_nodes(&client).await, 1);
 }
