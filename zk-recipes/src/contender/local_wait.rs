@@ -25,11 +25,11 @@ impl WaitQueue {
     /// # Cancellation
     ///
     /// Cancel safe if `give_up` is.
-    pub(crate) async fn wait_in_line<E: From<AttemptError>>(
+    pub(crate) async fn wait_in_line(
         &self,
         turn: &Turn,
-        give_up: impl Future<Output = Result<(), E>>,
-    ) -> Result<bool, E> {
+        give_up: impl Future<Output = Result<(), AttemptError>>,
+    ) -> Result<bool, AttemptError> {
         if turn.is_at_front() {
             self.follow_deletes().await;
             return Ok(true);
@@ -46,7 +46,7 @@ impl WaitQueue {
         tokio::select! {
             biased;
             // This comes first, because the same event ends the turns of the calls ahead.
-            error = self.session_failure() => Err(error.into()),
+            error = self.session_failure() => Err(error),
             is_at_front = wait => is_at_front,
         }
     }

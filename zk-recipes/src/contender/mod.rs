@@ -56,7 +56,7 @@ use zk_proto::{SessionId, ZPath};
 use crate::contender::blockers::{BlockerWatches, Blockers, Watched};
 use crate::contender::kind::conflict;
 use crate::contender::order::{Czxids, Turn};
-use crate::contender::wait_queue::{Listing, WaitQueue};
+use crate::contender::wait_queue::WaitQueue;
 use crate::error::LossReason;
 use crate::guard::LockState;
 use crate::guard::hold::Hold;
@@ -64,8 +64,8 @@ use crate::guard::hold_task::LastRead;
 use crate::guard::revocations::VersionedData;
 use crate::line::SharedLine;
 use crate::session::{AttemptError, ConnectionMonitor, WaitTimeout};
-use crate::znode::is_unreadable;
 use crate::znode::owned_node::{OwnedNode, is_same_node};
+use crate::znode::{child_names, is_unreadable};
 
 /// The state of an attempt to acquire a lock, lease or leadership. The attempt may rejoin the queue
 /// several times.
@@ -375,11 +375,9 @@ pub(crate) struct Contender {
     czxids: Czxids,
     /// The list of children that was fetched when the node was created, or `None` if the list has
     /// already been used.
-    prefetched: Option<Listing>,
+    prefetched: Option<Vec<String>>,
     /// Whether the last check used the prefetched list, which shows that the node is brand new.
     is_new: bool,
-    /// See [`lease_nodes`](Self::lease_nodes).
-    lease_nodes: Option<u32>,
     /// The number of contenders ahead of us as of the last check.
     position: usize,
     /// The predecessor that `refresh_position` found, so that the next wait need not list again.
@@ -402,7 +400,7 @@ impl Contender {
         let connection = ConnectionMonitor::new(client);
         let data = queue.data();
         let lock_name = queue.rules.lock_name();
-        let list = || queue.listing();
+        let list = || child_names(client, queue.path());
         let (node, prefetched) =
             OwnedNode::create_and_list(client, queue.path(), lock_name, &data, list).await?;
         let mut czxids = Czxids::default();
@@ -420,7 +418,6 @@ impl Contender {
             // If listing failed, the error resurfaces when the list is requested again.
             prefetched: prefetched.ok(),
             is_new: false,
-            lease_nodes: None,
             position: 0,
             known_predecessor: None,
             leases_checked: false,
@@ -435,12 +432,6 @@ impl Contender {
     /// Returns the number of contenders ahead of us as of the last check.
     pub(crate) fn position(&self) -> usize {
         self.position
-    }
-
-    /// Returns the number of lease nodes that existed once this contender had acquired a
-    /// semaphore's internal mutex, if it is known.
-    pub(crate) fn lease_nodes(&self) -> Option<u32> {
-        self.lease_nodes
     }
 
     /// Discards the list of children that was fetched when the node was created.
@@ -521,17 +512,15 @@ impl Contender {
         loop {
             let prefetched = self.prefetched.take();
             let is_prefetched = prefetched.is_some();
-            let listing = match prefetched {
-                Some(listing) => listing,
+            let mut children = match prefetched {
+                Some(children) => children,
                 None => {
                     // `is_first_without_predecessor` checks for disconnects from this point on.
                     self.connection.mark_seen();
-                    self.queue.listing().await?
+                    child_names(&self.queue.client, self.queue.path()).await?
                 }
             };
             self.is_new = is_prefetched;
-            self.lease_nodes = listing.lease_nodes;
-            let mut children = listing.children;
             self.check_for_other_recipes(&children).await?;
             if let Some(line) = &self.line {
                 line.on_listing(children.iter().any(|name| self.queue.rules.is_reader(name)));
@@ -618,7 +607,6 @@ impl Contender {
                 is_first = false;
                 self.position = 0;
                 self.is_new = false;
-                self.lease_nodes = None;
             } else if let Some(blockers) = self.find_predecessor().await? {
                 return Ok(Some(blockers));
             }

@@ -3,7 +3,7 @@
 //! Only the calls at the front of a line send requests. [`rules`] decides which those are, and
 //! [`registry`] finds the line of a lock.
 
-mod registry;
+pub(crate) mod registry;
 mod rules;
 
 use std::collections::BTreeMap;
@@ -23,7 +23,7 @@ pub(crate) struct SharedLine {
     state: Mutex<State>,
     /// Notified when [`Line::has_contended`] becomes true.
     contended: Notify,
-    _registration: Option<Registration>,
+    _registration: Option<Registration<Self>>,
 }
 
 #[derive(Debug, Default)]

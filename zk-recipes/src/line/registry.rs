@@ -1,4 +1,5 @@
-//! The lines of a client's locks. A line exists only while a call holds its lock or waits for it.
+//! The state that a client's calls of one lock share, such as their line. It exists only while it
+//! is in use.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -18,48 +19,65 @@ struct LockId {
     lock_name: String,
 }
 
-#[derive(Debug, Default)]
-struct Registry(Mutex<BTreeMap<Arc<LockId>, Weak<SharedLine>>>);
-
-/// A line's entry in the registry, which is removed on drop.
 #[derive(Debug)]
-pub(super) struct Registration {
-    registry: Arc<Registry>,
+struct Registry<T>(Mutex<BTreeMap<Arc<LockId>, Weak<T>>>);
+
+impl<T> Default for Registry<T> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+/// A value's entry in the registry, which is removed on drop.
+#[derive(Debug)]
+pub(crate) struct Registration<T> {
+    registry: Arc<Registry<T>>,
     id: Arc<LockId>,
 }
 
+/// Returns the `T` of the calls whose nodes are under `path` and have `lock_name` in their names.
+///
+/// If there is none, `create` makes it, and must store the registration in it.
+pub(crate) fn find_or_create<T: Send + Sync + 'static>(
+    client: &Client,
+    path: ZPath<'_>,
+    lock_name: &str,
+    create: impl FnOnce(Registration<T>) -> T,
+) -> Arc<T> {
+    let id = Arc::new(LockId {
+        server_path: path.prepend_chroot(client.root().as_path()),
+        lock_name: lock_name.to_owned(),
+    });
+    let registry = client.extension::<Registry<T>>();
+    let mut values = registry.0.lock();
+    let entry = values.entry(Arc::clone(&id)).or_default();
+    entry.upgrade().unwrap_or_else(|| {
+        let registry = Arc::clone(&registry);
+        let value = Arc::new(create(Registration { registry, id }));
+        *entry = Arc::downgrade(&value);
+        value
+    })
+}
+
 impl SharedLine {
-    /// Returns the line of the calls whose nodes are under `path` and have `lock_name` in their
-    /// names.
+    /// Returns the line of a lock. See [`find_or_create`].
     pub(crate) fn of_lock(client: &Client, path: ZPath<'_>, lock_name: &str) -> Arc<Self> {
-        let id = Arc::new(LockId {
-            server_path: path.prepend_chroot(client.root().as_path()),
-            lock_name: lock_name.to_owned(),
-        });
-        let registry = client.extension::<Registry>();
-        let mut lines = registry.0.lock();
-        let entry = lines.entry(Arc::clone(&id)).or_default();
-        entry.upgrade().unwrap_or_else(|| {
-            let registry = Arc::clone(&registry);
-            let line = Arc::new(Self {
-                _registration: Some(Registration { registry, id }),
-                ..Self::default()
-            });
-            *entry = Arc::downgrade(&line);
-            line
+        find_or_create(client, path, lock_name, |registration| Self {
+            _registration: Some(registration),
+            ..Self::default()
         })
     }
 }
 
-impl Drop for Registration {
+impl<T> Drop for Registration<T> {
     fn drop(&mut self) {
-        let mut lines = self.registry.0.lock();
-        // Another task may have found this line dead and replaced it. Keep such a newer entry.
-        if lines
+        let mut values = self.registry.0.lock();
+        // Another task may have found this value dead and replaced it. Keep such a newer entry.
+        if values
             .get(&self.id)
-            .is_some_and(|line| line.strong_count() == 0)
+            .is_some_and(|value| value.strong_count() == 0)
         {
-            lines.remove(&self.id);
+            values.remove(&self.id);
         }
     }
 }
@@ -81,6 +99,7 @@ mod tests {
             drop(locks.key([key]).unwrap().acquire().await.unwrap());
             drop(locks.key([key, key]).unwrap());
         }
-        assert_eq!(client.extension::<Registry>().0.lock().len(), 1);
+        let registry = client.extension::<Registry<SharedLine>>();
+        assert_eq!(registry.0.lock().len(), 1);
     }
 }

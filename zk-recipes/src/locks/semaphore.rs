@@ -14,7 +14,7 @@ use crate::debug::debug_fields;
 use crate::error::Error;
 use crate::guard::Guard;
 
-/// A fair distributed semaphore with a limited number of leases.
+/// A distributed semaphore with a limited number of leases.
 ///
 /// The node layout is compatible with Curator's `InterProcessSemaphoreV2`. Curator's deprecated
 /// `InterProcessSemaphore` uses a different layout and is not supported.
@@ -53,8 +53,10 @@ use crate::guard::Guard;
 /// If a lock or election already uses the path, acquiring fails with
 /// [`RecipeConflict`](crate::error::ErrorKind::RecipeConflict).
 ///
-/// Clients take leases one at a time, through an internal mutex. While leases are free, a timed
-/// acquire waits for that mutex for up to four seconds beyond its timeout.
+/// While more leases are free than clients wait, a call for one lease takes it in one round trip.
+/// Otherwise clients take turns, so that none starves. A timed call whose time runs out behind
+/// others makes a last attempt if enough leases are free. For several leases, that attempt waits up
+/// to a second for its turn.
 ///
 /// Clones refer to the same semaphore instance. The semaphore handles ACLs and session loss in the
 /// same way as [`InterProcessMutex`](crate::InterProcessMutex). Leases are not reentrant, but a
@@ -168,7 +170,7 @@ impl InterProcessSemaphoreV2 {
 ///
 /// The node layout is compatible with Curator's `InterProcessSemaphoreMutex`. Unless the lock is
 /// shared with a Java program, prefer [`InterProcessMutex`](crate::InterProcessMutex), which needs
-/// half as many requests.
+/// fewer requests.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]

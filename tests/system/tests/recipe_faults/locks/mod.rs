@@ -9,6 +9,7 @@ mod simulated_canceled_work;
 pub(crate) mod simulated_chaos;
 mod simulated_deadlines;
 mod simulated_deadlock;
+mod simulated_free_leases;
 mod simulated_handoff;
 mod simulated_line;
 mod simulated_overlap;

@@ -1,0 +1,179 @@
+//! Creating lease nodes, listing them, and waiting until they are granted.
+
+use zk_client::Client;
+
+use super::usage::{Usage, count_newer};
+use super::{AcquireError, Semaphore};
+use crate::contender::kind::conflict;
+use crate::contender::order::{LEASE_NAME, known_contender};
+use crate::contender::wait_queue::find_older;
+use crate::guard::hold::Hold;
+use crate::guard::hold_task::LastRead;
+use crate::session::{AttemptError, ConnectionMonitor, WaitTimeout};
+use crate::znode::is_unreadable;
+use crate::znode::owned_node::OwnedNode;
+
+/// The nodes that determine whether a lease can be granted.
+#[derive(Debug)]
+struct LeaseListing {
+    leases: Vec<String>,
+    /// The contenders of other recipes that use the semaphore's path.
+    conflicts: Vec<String>,
+    /// See [`Usage::waiters`].
+    waiters: u32,
+}
+
+impl Semaphore {
+    /// Acquires `requested` leases. To wait, `client` must be bound to the session of the internal
+    /// mutex.
+    ///
+    /// On timeout, releases any leases taken so far and returns `None`.
+    pub(super) async fn take_leases(
+        &self,
+        client: &Client,
+        requested: u32,
+        timeout: &WaitTimeout,
+    ) -> Result<Option<Vec<Hold>>, AcquireError> {
+        let leases = &self.leases;
+        let mut holds: Vec<Hold> = Vec::new();
+        while holds.len() < usize::try_from(requested).unwrap_or(usize::MAX) {
+            let connection = ConnectionMonitor::new(client);
+            let data = leases.data();
+            let list = || self.list(client);
+            let (node, prefetched) =
+                OwnedNode::create_and_list(client, leases.path(), LEASE_NAME, &data, list).await?;
+            // If the create was retried, the list may predate the node.
+            let prefetched = prefetched
+                .ok()
+                .filter(|listing| contains(&listing.leases, &node));
+            if !self.wait_granted(&node, prefetched, timeout).await? {
+                node.delete(&connection).await?;
+                for hold in holds.iter().rev() {
+                    hold.release().await?;
+                }
+                return Ok(None);
+            }
+            holds.push(leases.start_hold(node, LastRead::default(), connection));
+        }
+        Ok(Some(holds))
+    }
+
+    /// Reads how many leases are taken and wanted. This is no basis for granting one.
+    pub(super) async fn read_usage(&self) -> Result<Usage, AcquireError> {
+        let (listing, limit) =
+            tokio::join!(biased; self.list(&self.leases.client), self.count.get());
+        Ok(self.record_usage(&listing?, limit?))
+    }
+
+    /// Counts the nodes in `listing`, and keeps the result for the client's next call.
+    fn record_usage(&self, listing: &LeaseListing, limit: i64) -> Usage {
+        let usage = Usage {
+            taken: self.leases.count(&listing.leases),
+            waiters: listing.waiters,
+            limit,
+        };
+        self.calls.on_listing(usage);
+        usage
+    }
+
+    /// Lists the leases, counts the waiters and looks for other recipes, in one request.
+    async fn list(&self, client: &Client) -> Result<LeaseListing, zk_client::Error> {
+        let mut reads = client.multi_read();
+        let leases = reads.get_children(self.leases.path());
+        let siblings = reads.get_children(self.path());
+        let locks = reads.get_data(self.locks.path());
+        let results = reads.commit().await?;
+        let siblings = match results.get(siblings) {
+            // Curator does not need permission to read the semaphore's own node.
+            Err(error) if error.is_no_node() || error.is_no_auth() => &[],
+            siblings => siblings?.as_slice(),
+        };
+        let conflicts = siblings
+            .iter()
+            .filter(|name| known_contender(name).is_some());
+        Ok(LeaseListing {
+            leases: match results.get(leases) {
+                Err(error) if error.is_no_node() => Vec::new(),
+                leases => leases?.clone(),
+            },
+            conflicts: conflicts.cloned().collect(),
+            waiters: match results.get(locks) {
+                // The limit does not depend on this count. A call that has to queue reports the ACL.
+                Err(error) if error.is_no_node() || is_unreadable(&error) => 0,
+                locks => locks?.stat.num_children.cast_unsigned(),
+            },
+        })
+    }
+
+    /// Waits until the lease for `node` is granted. Returns `false` on timeout.
+    ///
+    /// `prefetched` is the listing that was sent with the create of `node`.
+    async fn wait_granted(
+        &self,
+        node: &OwnedNode,
+        mut prefetched: Option<LeaseListing>,
+        timeout: &WaitTimeout,
+    ) -> Result<bool, AcquireError> {
+        let client = &self.leases.client.with_session(node.session());
+        let mut connection = ConnectionMonitor::new(client);
+        loop {
+            let (listing, ignored) = match prefetched.take() {
+                // Calls that race must not all fail because of each other.
+                Some(listing) => {
+                    let newer = count_newer(&listing.leases, node.name());
+                    (listing, newer)
+                }
+                // By now, newer nodes may be holders, and the limit may have been lowered.
+                None => (self.list(client).await?, 0),
+            };
+            if !contains(&listing.leases, node) {
+                node.mark_gone();
+                return Err(AttemptError::NodeGone.into());
+            }
+            let (conflicts, czxid) = (listing.conflicts.clone(), node.stat().czxid);
+            if let Some(other) = find_older(client, self.path(), conflicts, czxid).await? {
+                return Err(conflict(other).into());
+            }
+            // Read the limit last, in case it was lowered before a lease was returned.
+            let limit = self.count.get().await?;
+            if self.record_usage(&listing, limit).fits_without(ignored) {
+                let confirmed = connection.confirm_session(node.session()).await;
+                if confirmed.map_err(AttemptError::from)? {
+                    return Ok(true);
+                }
+                continue;
+            }
+            if timeout.is_expired() {
+                return Ok(false);
+            }
+            tokio::select! {
+                biased;
+                changed = self.wait_leases_changed(client, node, limit) => changed?,
+                changed = self.count.changed(limit) => { changed?; }
+                () = timeout.expired() => return Ok(false),
+            }
+        }
+    }
+
+    /// Waits for a lease node to be created or deleted, unless `node` no longer has to wait.
+    async fn wait_leases_changed(
+        &self,
+        client: &Client,
+        node: &OwnedNode,
+        limit: i64,
+    ) -> Result<(), zk_client::Error> {
+        let leases = &self.leases;
+        let (children, changed) = match client.get_children(leases.path()).watch().send().await {
+            Err(error) if error.is_no_node() => return Ok(()),
+            listed => listed?,
+        };
+        if contains(&children.names, node) && i64::from(leases.count(&children.names)) > limit {
+            changed.await;
+        }
+        Ok(())
+    }
+}
+
+fn contains(names: &[String], node: &OwnedNode) -> bool {
+    names.iter().any(|name| name == node.name())
+}
