@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use testkit::cancel::drop_after;
-use testkit::proxy::Proxy;
+use testkit::proxy::{Direction, Proxy};
 use testkit::sync::Mutex;
 use testkit::wait::{WAIT_TIMEOUT, with_timeout};
 use tokio::task::{JoinHandle, JoinSet};
@@ -14,7 +14,7 @@ use zk_recipes::guard::FencingToken;
 use zk_recipes::{Error, Guard, InterProcessMutex};
 
 use super::{ok, setup, wait_for};
-use crate::recipe::{Held, LockKind, LockRecipe};
+use crate::recipe::{Held, LockKind, LockRecipe, spawn_hold};
 use crate::recipe_fixture::RecipeFixture;
 use crate::server::{Connect as _, TestServer};
 
@@ -48,6 +48,16 @@ pub async fn create_contender(client: &Client, prefix: &str) -> ZPathBuf {
     let create = client.create(prefix, "").with_parents();
     let create = create.mode(CreateMode::EphemeralSequential);
     create.await.unwrap().path
+}
+
+/// Sends every call of the semaphore at `path` through its internal mutex, which stays free.
+///
+/// A call counts each child of `locks` as a waiter, but only contenders block it.
+pub async fn force_internal_mutex(client: &Client, path: &str, limit: u32) {
+    for index in 0..limit {
+        let child = format!("{path}/locks/other-{index}");
+        ok(client.create(child, "").with_parents()).await;
+    }
 }
 
 /// Returns an ACL that grants `perms` to everyone.
@@ -90,6 +100,17 @@ pub async fn acquire_and_release(recipe: &dyn LockRecipe) {
 pub fn spawn_acquire(recipe: &(impl LockRecipe + Clone)) -> JoinHandle<Result<Guard, Error>> {
     let recipe = recipe.clone();
     tokio::spawn(async move { recipe.acquire().await })
+}
+
+/// Spawns a task that acquires `recipe`, and stalls the replies from its `nth` create on.
+pub async fn spawn_stalled_at_create(
+    recipe: Arc<dyn LockRecipe>,
+    proxy: &Proxy,
+    nth: usize,
+) -> JoinHandle<Result<Held, Error>> {
+    let stall = async { proxy.stall(Direction::ToClient, true) };
+    let stall = with_timeout(proxy.before_request(OpCode::CREATE2, nth, stall));
+    tokio::join!(biased; stall, async { spawn_hold(recipe) }).1
 }
 
 /// Spawns a task that acquires the mutex, and waits until the task is queued and watching.

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use testkit::curator::Recipe;
 use testkit::wait::{WAIT_TIMEOUT, with_timeout};
+use tests::recipe::unless_timed_out;
+use tokio::task::JoinSet;
 use zk_recipes::locks::{InterProcessReadWriteLock, InterProcessSemaphoreV2};
 use zk_recipes::shared::SharedCount;
 use zk_recipes::{LeaderLatch, LeaderSelector};
@@ -89,6 +91,43 @@ fn semaphore_counts_leases_from_both_libraries() {
         assert_eq!(theirs.acquire(leases, PATH, SHORT_TIMEOUT).await, None);
         both.release().await.unwrap();
         hold(&theirs, leases, PATH).await;
+    });
+}
+
+/// Our calls skip the internal mutex whenever they may, and Curator's never do.
+#[test]
+#[ignore = "needs Curator and Apache ZooKeeper"]
+fn curator_gets_leases_within_the_limit_beside_calls_that_skip_the_queue() {
+    const LEASES: u32 = 4;
+    on_both_servers(async |curator, target| {
+        let slots = Arc::new(tokio::sync::Semaphore::new(LEASES as usize));
+        let mut rivals = JoinSet::<()>::new();
+        for waits in [true, false].repeat(3) {
+            let (client, slots) = (client(&target).await, Arc::clone(&slots));
+            let semaphore = InterProcessSemaphoreV2::new(&client, PATH, LEASES).unwrap();
+            rivals.spawn(async move {
+                loop {
+                    let lease = match waits {
+                        true => semaphore.acquire().await,
+                        false => semaphore.try_acquire().await,
+                    };
+                    if let Some(_lease) = unless_timed_out(lease).unwrap() {
+                        let _slot = slots.try_acquire().expect("too many leases");
+                        client.sync(PATH).await.unwrap();
+                    }
+                }
+            });
+        }
+        let theirs = curator.connect(target.addr()).await;
+        for _ in 0..20 {
+            hold(&theirs, Recipe::Semaphore(LEASES), PATH).await;
+            let slot = slots.try_acquire().expect("too many leases");
+            theirs.session().await;
+            drop(slot);
+            theirs.release(Recipe::Semaphore(LEASES), PATH).await;
+        }
+        assert!(rivals.try_join_next().is_none());
+        rivals.shutdown().await;
     });
 }
 

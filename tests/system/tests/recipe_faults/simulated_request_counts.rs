@@ -223,7 +223,7 @@ async fn timed_acquire_of_free_lease_has_linear_cost() {
         semaphore.acquire_timeout(LONG_WAIT).await
     });
     for cost in costs.await {
-        cost.assert_at_most(9);
+        cost.assert_at_most(5);
     }
 }
 
@@ -235,7 +235,8 @@ async fn full_semaphore_has_linear_cost() {
         hold(semaphore.acquire_timeout(LONG_WAIT).await?).await
     });
     for cost in costs.await {
-        cost.assert_at_most(12);
+        // Clients that start together all race for the first leases, and most of them lose.
+        cost.assert_at_most(16);
     }
 }
 
@@ -254,16 +255,18 @@ async fn round_trips(client: &Client, acquire: impl AsyncFn() -> Result<Guard, E
 
 /// Curator needs three round trips for a mutex, and six for a semaphore.
 #[tokio::test(start_paused = true)]
-async fn uncontended_mutex_takes_two_round_trips_and_semaphore_three() {
+async fn uncontended_lock_takes_two_round_trips_and_last_lease_three() {
     let proxy = TestServer::simulated(Duration::from_secs(1)).proxy();
     proxy.latency(LATENCY);
     let client = proxy.client(SESSION_TIMEOUT).await;
     let mutex = InterProcessMutex::new(&client, PATH).unwrap();
     let trips = round_trips(&client, async || mutex.acquire().await).await;
     assert_eq!(trips, 2);
-    let semaphore = InterProcessSemaphoreV2::new(&client, PATH, 1).unwrap();
-    let trips = round_trips(&client, async || semaphore.acquire().await).await;
-    assert_eq!(trips, 3);
+    for (leases, expected) in [(2, 2), (1, 3)] {
+        let semaphore = InterProcessSemaphoreV2::new(&client, PATH, leases).unwrap();
+        let trips = round_trips(&client, async || semaphore.acquire().await).await;
+        assert_eq!(trips, expected);
+    }
 }
 
 /// The second acquire returns before it has set a watch on its node.

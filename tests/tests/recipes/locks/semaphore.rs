@@ -14,10 +14,11 @@ use testkit::wait::with_timeout;
 use tests::recipe::{LockKind, unless_timed_out};
 use tests::recipe_fixture::{LONG_SESSION, RecipeFixture};
 use tests::recipe_support::locks::{
-    acquire_and_release, cancel_at_each_poll, join_contenders, release_or_drop,
-    release_when_granted, spawn_acquire,
+    cancel_at_each_poll, join_contenders, release_or_drop, release_when_granted, spawn_acquire,
 };
-use tests::recipe_support::{assert_kind, assert_times_out, ok, setup, wait_for};
+use tests::recipe_support::{
+    assert_kind, assert_times_out, ok, setup, wait_disconnected, wait_for,
+};
 use tokio::task::JoinSet;
 use zk_client::{Client, OpCode};
 use zk_recipes::Guard;
@@ -230,29 +231,30 @@ async fn fs_r12_leases_pass_to_waiters_after_session_expiry() {
     wait_clean(&fixture, &other).await;
 }
 
-/// The session expires after the semaphore's internal lock is acquired, but before the lease node
-/// is created. The client must reacquire the internal lock in its new session before creating the
-/// lease.
+/// The session expires just before the first lease node is created. A call for several leases holds
+/// the internal mutex by then, and must reacquire it in its new session.
 #[tokio::test]
 async fn acquire_restarts_if_session_expires_before_lease_is_created() {
     let (fixture, observer) = setup("semaphore-expired").await;
     let (client, proxy) = fixture.proxied(LONG_SESSION).await;
-    let semaphore = semaphore(&fixture, &client, 1);
-    acquire_and_release(&semaphore).await;
-    // The second create is for the lease node. The client reconnects only after its session has
-    // expired.
-    proxy.disconnect_at_request(OpCode::CREATE2, 2, RequestFate::Withheld);
-    proxy.refuse(true);
-    let acquiring = spawn_acquire(&semaphore);
-    let is_locked = async || count_nodes(&fixture, &observer, "locks").await > 0;
-    wait_for("the internal lock node", is_locked).await;
-    fixture.kill_session(&client).await;
-    proxy.refuse(false);
-    let lease = ok(acquiring).await.unwrap();
-    assert_eq!(lease.session_id(), client.session_id());
-    lease.verify().await.unwrap();
-    lease.release().await.unwrap();
-    wait_clean(&fixture, &observer).await;
+    let semaphore = semaphore(&fixture, &client, 2);
+    for (leases, lock_nodes) in [(1, 0), (2, 1)] {
+        ok(ok(semaphore.acquire_many(2)).await.release()).await;
+        // The client reconnects only after its session has expired.
+        proxy.disconnect_at_request(OpCode::CREATE2, lock_nodes + 1, RequestFate::Withheld);
+        proxy.refuse(true);
+        let expire = async {
+            wait_disconnected(&proxy).await;
+            assert_eq!(count_nodes(&fixture, &observer, "locks").await, lock_nodes);
+            fixture.kill_session(&client).await;
+            proxy.refuse(false);
+        };
+        let (lease, ()) = tokio::join!(ok(semaphore.acquire_many(leases)), expire);
+        assert_eq!(lease.session_id(), client.session_id());
+        lease.verify().await.unwrap();
+        lease.release().await.unwrap();
+        wait_clean(&fixture, &observer).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

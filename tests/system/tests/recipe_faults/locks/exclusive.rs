@@ -15,7 +15,7 @@ use tests::recipe::{LockKind, assert_node_exists, spawn_hold};
 use tests::recipe_fixture::{LONG_SESSION, SHORT_SESSION, wait_state};
 use tests::recipe_support::locks::{
     Exclusion, acquire_and_release, count_op, join_contenders, release_or_drop,
-    release_when_granted, setup_for,
+    release_when_granted, setup_for, spawn_stalled_at_create,
 };
 use tests::recipe_support::{assert_kind, fails, ok, start_outage, wait_for};
 use tests::server::Connect as _;
@@ -460,8 +460,7 @@ async fn curator_527_waiter_proceeds_if_predecessor_is_deleted_before_watch_is_s
         // The waiter's server must know the holder.
         client.sync("/").await.unwrap();
         let before = lists();
-        proxy.stall(Direction::ToClient, true);
-        let waiting = spawn_hold(recipe.clone());
+        let waiting = spawn_stalled_at_create(recipe.clone(), &proxy, 1).await;
         wait_for("the waiter lists the children", async || lists() > before).await;
         kind.wait_contenders(&fixture, &holder, 2).await;
         guard.release().await.unwrap();

@@ -347,25 +347,18 @@ async fn waiters_in_memory_end_with_their_pinned_session_or_their_client() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn semaphore_waiters_in_memory_have_one_grace_period_while_leases_are_free() {
-    const GRACE_PERIOD: Duration = Duration::from_secs(4);
-    // Granting all of these takes most of the grace period.
-    const CALLS: u32 = 300;
-    let (client, proxy) = connect(&simulated_server()).await;
-    proxy.latency(Duration::from_millis(5));
-    let semaphore = InterProcessSemaphoreV2::new(&client, "/semaphore", CALLS).unwrap();
-    let calls = || join_all((0..CALLS).map(|_| semaphore.acquire_timeout(Duration::ZERO)));
-    let leases: Vec<_> = calls().await.into_iter().map(Result::unwrap).collect();
-    join_all(leases.into_iter().map(|lease| ok(lease.release()))).await;
-
+async fn semaphore_waiters_in_memory_take_free_leases_when_their_time_runs_out() {
+    const CALLS: u32 = 100;
+    let (client, _proxy) = connect(&simulated_server()).await;
     create_contender(&client, "/semaphore/locks/lock-").await;
+    let semaphore = InterProcessSemaphoreV2::new(&client, "/semaphore", CALLS).unwrap();
+    // This call stays first in line, behind the holder of the internal mutex.
+    let mut first = pin!(semaphore.acquire_many(2));
+    assert!(timeout(SETTLE, &mut first).await.is_err());
+
     let started = Instant::now();
-    for result in calls().await {
-        assert!(result.unwrap_err().is_timed_out());
-    }
+    let results = join_all((0..CALLS).map(|_| semaphore.acquire_timeout(SECOND))).await;
+    assert!(results.iter().all(Result::is_ok));
     let elapsed = started.elapsed();
-    assert!(
-        (GRACE_PERIOD..GRACE_PERIOD + SETTLE).contains(&elapsed),
-        "{elapsed:?}"
-    );
+    assert!((SECOND..SECOND + SETTLE).contains(&elapsed), "{elapsed:?}");
 }

@@ -1,14 +1,24 @@
 //! Semaphore tests that depend on exact timing.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use testkit::proxy::{Proxy, RequestFate};
-use tests::recipe_support::locks::{create_contender, simulated_server};
-use tests::recipe_support::{assert_kind, fails, ok, unreadable};
+use testkit::wait::with_timeout;
+use tests::recipe::assert_node_exists;
+use tests::recipe_fixture::wait_state;
+use tests::recipe_support::locks::{
+    create_contender, force_internal_mutex, proxied, simulated_server, spawn_acquire,
+    spawn_stalled_at_create,
+};
+use tests::recipe_support::{
+    assert_kind, assert_times_out, child_names, fails, ok, unreadable, wait_disconnected,
+};
 use tests::server::{Connect as _, TestServer};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
-use zk_client::{Client, OpCode};
+use zk_client::{Client, OpCode, SessionState};
+use zk_recipes::guard::LossReason;
 use zk_recipes::locks::InterProcessSemaphoreV2;
 use zk_recipes::{Error, InterProcessMutex};
 
@@ -45,62 +55,146 @@ async fn simultaneous_calls_with_zero_timeout_take_exactly_the_free_leases() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stalled_holder_of_internal_mutex_is_reported_as_contention() {
+async fn full_semaphore_with_stalled_holder_of_internal_mutex_reports_contention() {
     let server = simulated_server();
     let (client, _proxy) = connect(&server).await;
     create_contender(&client, &format!("{PATH}/locks/lock-")).await;
-    let semaphore = semaphore(&client, 1);
-    let error = semaphore.acquire_timeout(LATENCY).await.unwrap_err();
-    assert!(error.is_timed_out(), "{error}");
-    assert!(semaphore.try_acquire().await.unwrap_err().is_timed_out());
-
-    // The wait ends soon after the last lease is taken, without using the whole grace period.
+    create_contender(&client, &format!("{PATH}/leases/lease-")).await;
+    let semaphore = semaphore(&client, 2);
     let started = Instant::now();
-    let fill = async {
-        sleep(LATENCY * 20).await;
-        create_contender(&client, &format!("{PATH}/leases/lease-")).await;
-    };
-    let (waited, ()) = tokio::join!(semaphore.acquire_timeout(Duration::ZERO), fill);
-    assert!(waited.unwrap_err().is_timed_out());
+    assert_times_out(semaphore.acquire_many_timeout(2, LATENCY)).await;
+    let _last = ok(semaphore.try_acquire()).await;
+    assert_times_out(semaphore.acquire_timeout(LATENCY)).await;
+    assert_times_out(semaphore.try_acquire()).await;
     assert!(started.elapsed() < Duration::from_secs(1));
 }
 
 #[tokio::test(start_paused = true)]
-async fn acquire_fails_with_no_auth_if_locks_or_leases_are_unreadable() {
-    for child in ["locks", "leases"] {
+async fn acquire_fails_with_no_auth_if_it_needs_an_unreadable_node() {
+    for (child, leases, is_needed) in [("leases", 1, true), ("locks", 1, false), ("locks", 2, true)]
+    {
         let server = simulated_server();
         let (client, _proxy) = connect(&server).await;
         let path = format!("{PATH}/{child}");
         ok(client.create(&path, "").with_parents()).await;
         ok(client.set_acl(&path, [unreadable()])).await;
-        let error = fails(semaphore(&client, 1).acquire()).await;
-        assert!(error.is_no_auth(), "{child}: {error}");
+        match with_timeout(semaphore(&client, 2).acquire_many(leases)).await {
+            Ok(_) => assert!(!is_needed, "{child}"),
+            Err(error) => assert!(is_needed && error.is_no_auth(), "{child}: {error}"),
+        }
     }
 }
 
-/// The create is pipelined with the release of the internal mutex. If it has to be retried, another
-/// client can take the free lease first.
+/// The lease is free when the call checks, but another client takes it before the create is retried.
 #[tokio::test(start_paused = true)]
-async fn limit_holds_if_lease_is_created_after_internal_mutex_is_released() {
-    let server = simulated_server();
-    let ((client, proxy), (other, _)) = (connect(&server).await, connect(&server).await);
-    let (ours, theirs) = (semaphore(&client, 1), semaphore(&other, 1));
-    ours.acquire().await.unwrap().release().await.unwrap();
-    proxy.disconnect_at_request(OpCode::CREATE2, 2, RequestFate::Withheld);
-    proxy.refuse(true);
-    let acquiring = tokio::spawn(async move { ours.acquire().await });
-    sleep(LATENCY * 20).await;
-    // Complete the release on the disconnected client's behalf.
-    let locks = other.delete(format!("{PATH}/locks"));
-    locks.with_children().await.unwrap();
-    let lease = theirs.acquire().await.unwrap();
-    proxy.heal();
-    sleep(SESSION_TIMEOUT / 10).await;
-    assert!(!acquiring.is_finished());
-    let locks = other.get_children(format!("{PATH}/locks")).await.unwrap();
-    assert_eq!(locks.names.len(), 1, "the client must queue again");
-    lease.release().await.unwrap();
-    assert!(acquiring.await.unwrap().unwrap().is_held());
+async fn limit_holds_if_create_of_lease_is_retried() {
+    for is_queued in [false, true] {
+        let server = simulated_server();
+        let ((client, proxy), (other, _)) = (connect(&server).await, connect(&server).await);
+        create_parents(&other, is_queued).await;
+        let nth = 1 + usize::from(is_queued);
+        proxy.disconnect_at_request(OpCode::CREATE2, nth, RequestFate::Withheld);
+        proxy.refuse(true);
+        let acquiring = spawn_acquire(&semaphore(&client, 1));
+        wait_disconnected(&proxy).await;
+        let lease = ok(semaphore(&other, 1).try_acquire()).await;
+        proxy.heal();
+        sleep(SESSION_TIMEOUT / 10).await;
+        assert!(!acquiring.is_finished());
+        assert_eq!(contender_count(&other).await, 3, "the call must queue");
+        lease.release().await.unwrap();
+        assert!(ok(acquiring).await.unwrap().is_held());
+    }
+}
+
+/// Whether a call goes through the internal mutex, and each of its creates.
+const CREATES: [(bool, usize); 3] = [(false, 1), (true, 1), (true, 2)];
+
+async fn create_parents(client: &Client, is_queued: bool) {
+    ok(client.create(format!("{PATH}/leases"), "").with_parents()).await;
+    ok(client.create(format!("{PATH}/locks"), "")).await;
+    if is_queued {
+        force_internal_mutex(client, PATH, 1).await;
+    }
+}
+
+/// Counts the nodes of the internal mutex and of the leases.
+async fn contender_count(client: &Client) -> usize {
+    let mut names = child_names(client, &format!("{PATH}/locks")).await;
+    names.extend(child_names(client, &format!("{PATH}/leases")).await);
+    names.iter().filter(|name| name.starts_with("_c_")).count()
+}
+
+#[tokio::test(start_paused = true)]
+async fn acquire_survives_a_lost_request_or_reply_and_the_end_of_its_session() {
+    for ((is_queued, nth), op) in CREATES
+        .into_iter()
+        .flat_map(|create| [OpCode::CREATE2, OpCode::MULTI_READ].map(|op| (create, op)))
+    {
+        for (fate, expires) in [
+            (RequestFate::Withheld, false),
+            (RequestFate::Delivered, false),
+            (RequestFate::Withheld, true),
+            (RequestFate::Delivered, true),
+        ] {
+            let case = format!("{op} {nth}, queued: {is_queued}, {fate:?}, expires: {expires}");
+            let server = simulated_server();
+            let ((client, proxy), (other, _)) = (connect(&server).await, connect(&server).await);
+            create_parents(&other, is_queued).await;
+            proxy.disconnect_at_request(op, nth, fate);
+            proxy.refuse(true);
+            let acquiring = spawn_acquire(&semaphore(&client, 1));
+            wait_disconnected(&proxy).await;
+            if expires {
+                server.kill_session(&client).await;
+            }
+            proxy.heal();
+            let lease = ok(acquiring).await.unwrap();
+            ok(lease.verify()).await;
+            assert_eq!(lease.session_id(), client.session_id(), "{case}");
+            assert_eq!(contender_count(&other).await, 1, "{case}");
+        }
+    }
+}
+
+/// The client gives up its session while the server still has the node.
+#[tokio::test(start_paused = true)]
+async fn node_of_previous_session_is_not_adopted() {
+    for (is_queued, nth) in CREATES {
+        let server = simulated_server();
+        let (other, _) = connect(&server).await;
+        let (client, proxy) = proxied(&server, Duration::from_secs(4)).await;
+        create_parents(&other, is_queued).await;
+        let old_session = client.session_id();
+        let recipe = Arc::new(semaphore(&client, 1));
+        let acquiring = spawn_stalled_at_create(recipe, &proxy, nth).await;
+        wait_state(&client, |state| matches!(state, SessionState::Lost { .. })).await;
+        assert_eq!(contender_count(&other).await, nth);
+        proxy.heal();
+        let lease = ok(acquiring).await.unwrap();
+        assert_ne!(lease.session_id(), old_session);
+        assert_node_exists(&other, &lease).await;
+        assert_eq!(contender_count(&other).await, 1);
+    }
+}
+
+/// The session ends between the reply to a lease's create and the reply to its listing.
+#[tokio::test(start_paused = true)]
+async fn fail_on_session_loss_names_the_session_with_and_without_internal_mutex() {
+    for is_queued in [false, true] {
+        let server = simulated_server();
+        let ((client, proxy), (other, _)) = (connect(&server).await, connect(&server).await);
+        create_parents(&other, is_queued).await;
+        let builder = InterProcessSemaphoreV2::builder(&client, PATH, 1);
+        let semaphore = builder.fail_on_session_loss().build().unwrap();
+        let expire = async {
+            sleep(LATENCY * 20).await;
+            server.kill_session(&client).await;
+        };
+        let expire = proxy.before_request(OpCode::MULTI_READ, 2, expire);
+        let ((), error) = tokio::join!(biased; expire, fails(semaphore.acquire()));
+        assert_kind!(error, Lost(LossReason::SessionEnded));
+    }
 }
 
 /// Starts the mutex at every offset from the semaphore, including those at which each recipe sees

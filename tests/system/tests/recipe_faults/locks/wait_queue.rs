@@ -10,11 +10,11 @@ use std::time::Duration;
 use testkit::options::Options;
 use testkit::proxy::{Direction, RequestFate};
 use testkit::wait::{WAIT_TIMEOUT, eventually, with_timeout};
-use tests::recipe::{Held, LockKind, assert_node_exists, contender_sessions, spawn_hold};
+use tests::recipe::{Held, LockKind, assert_node_exists, contender_sessions};
 use tests::recipe_fixture::{LONG_SESSION, SHORT_SESSION, wait_state};
 use tests::recipe_support::locks::{
     acquire_and_release, assert_pending_for, cancel_at_each_poll, completes_within,
-    release_or_drop, setup_for,
+    release_or_drop, setup_for, spawn_stalled_at_create,
 };
 use tests::recipe_support::{ok, start_outage, wait_for, wait_watches};
 use tests::server::TestServer;
@@ -438,11 +438,10 @@ async fn curator_498_node_of_previous_session_is_not_adopted(kind: LockKind) {
     // Use a longer session timeout. The test needs time to inspect the old node between the client
     // expiring the session and the server expiring it.
     let (client, proxy) = fixture.proxied(SHORT_SESSION * 3).await;
-    // Create the parents in advance, so that the contender's create is the first request.
+    // Create the parents in advance, so that the contender's first create succeeds.
     acquire_and_release(&*kind.on(&observer, &fixture.path)).await;
     // The server receives every reconnect attempt, but the client receives no replies.
-    proxy.stall(Direction::ToClient, true);
-    let acquiring = spawn_hold(kind.on(&client, &fixture.path));
+    let acquiring = spawn_stalled_at_create(kind.on(&client, &fixture.path), &proxy, 1).await;
     let nodes = || kind.node_count(&observer, &fixture.path);
     wait_for("the node is created", async || nodes().await == 1).await;
     let old_session = client.session_id();

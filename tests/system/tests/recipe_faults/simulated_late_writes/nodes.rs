@@ -5,6 +5,7 @@ use std::any::Any;
 use testkit::log::{Level, LogCapture};
 use testkit::proxy::{Direction, RequestFate};
 use tests::recipe::LockKind;
+use tests::recipe_support::locks::force_internal_mutex;
 use tests::recipe_support::queues::{next_delivery, queue_at};
 use tests::recipe_support::{TICK, child_names, create, fails, ok, start_node, take_over};
 use tokio::runtime::Handle;
@@ -24,33 +25,41 @@ const NODE: &str = "/recipe/node";
 
 #[tokio::test(start_paused = true)]
 async fn late_node_of_any_recipe_is_deleted_after_delay() {
+    // Each case has the late create, and whether a semaphore goes through its internal mutex.
     let cases = [
-        (LockKind::Mutex, 1),
-        (LockKind::ReadLock, 1),
-        (LockKind::WriteLock, 1),
+        (LockKind::Mutex, 1, false),
+        (LockKind::ReadLock, 1, false),
+        (LockKind::WriteLock, 1, false),
+        (LockKind::Semaphore, 1, false),
+        (LockKind::SemaphoreMutex, 1, false),
         // The first create is for the internal mutex, and the second for the lease.
-        (LockKind::Semaphore, 1),
-        (LockKind::Semaphore, 2),
-        (LockKind::SemaphoreMutex, 2),
-        (LockKind::MultiLock, 2),
-        (LockKind::Latch, 1),
-        (LockKind::Selector, 1),
+        (LockKind::Semaphore, 1, true),
+        (LockKind::Semaphore, 2, true),
+        (LockKind::SemaphoreMutex, 2, true),
+        (LockKind::MultiLock, 2, false),
+        (LockKind::Latch, 1, false),
+        (LockKind::Selector, 1, false),
     ];
-    for (kind, nth) in cases {
+    for (kind, nth, is_queued) in cases {
         let (log, _guard) = LogCapture::start(Level::WARN);
         let fixture = Fixture::start().await;
         let client = &fixture.client;
         for parent in kind.parents(PATH) {
             ok(client.create(parent, "").or_set_data()).await;
         }
+        if is_queued {
+            force_internal_mutex(client, PATH, 3).await;
+        }
+        let before = kind.node_count(client, PATH).await;
+        let new_nodes = async || kind.node_count(client, PATH).await - before;
         fixture.hold(OpCode::CREATE2, nth);
         let held = ok(kind.on(client, PATH).hold()).await;
         ok(held.release()).await;
         fixture.commit_late().await;
-        assert_eq!(kind.node_count(client, PATH).await, 1, "{kind:?}");
+        assert_eq!(new_nodes().await, 1, "{kind:?}");
 
         sleep(DELAY).await;
-        assert_eq!(kind.node_count(client, PATH).await, 0, "{kind:?}");
+        assert_eq!(new_nodes().await, 0, "{kind:?}");
         let warnings = log.lines_with(WARNING);
         assert_eq!(warnings.len(), 1, "{kind:?}: {warnings:?}");
         assert!(warnings[0].contains(PATH), "{warnings:?}");
