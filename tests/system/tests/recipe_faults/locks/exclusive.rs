@@ -453,6 +453,10 @@ async fn curator_527_waiter_proceeds_if_predecessor_is_deleted_before_watch_is_s
         let requests = proxy.requests();
         count_op(&requests, OpCode::GET_CHILDREN2) + count_op(&requests, OpCode::MULTI_READ)
     };
+    // A semaphore's internal mutex has no parent until a call has queued.
+    for parent in kind.parents(&fixture.path) {
+        ok(holder.create(parent, "").with_parents().or_set_data()).await;
+    }
     // A client's first multi-read is not pipelined, so it must not wait for a stalled reply.
     acquire_and_release(&*recipe).await;
     for _ in 0..3 {

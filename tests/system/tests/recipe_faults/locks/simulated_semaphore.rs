@@ -107,9 +107,6 @@ async fn limit_holds_if_create_of_lease_is_retried() {
     }
 }
 
-/// Whether a call goes through the internal mutex, and each of its creates.
-const CREATES: [(bool, usize); 3] = [(false, 1), (true, 1), (true, 2)];
-
 async fn create_parents(client: &Client, is_queued: bool) {
     ok(client.create(format!("{PATH}/leases"), "").with_parents()).await;
     ok(client.create(format!("{PATH}/locks"), "")).await;
@@ -127,10 +124,18 @@ async fn contender_count(client: &Client) -> usize {
 
 #[tokio::test(start_paused = true)]
 async fn acquire_survives_a_lost_request_or_reply_and_the_end_of_its_session() {
-    for ((is_queued, nth), op) in CREATES
-        .into_iter()
-        .flat_map(|create| [OpCode::CREATE2, OpCode::MULTI_READ].map(|op| (create, op)))
-    {
+    let requests = [
+        (false, OpCode::MULTI_READ, 1),
+        (false, OpCode::CREATE2, 1),
+        (false, OpCode::MULTI_READ, 2),
+        (true, OpCode::CREATE2, 1),
+        (true, OpCode::GET_CHILDREN2, 1),
+        (true, OpCode::GET_DATA, 1),
+        (true, OpCode::CREATE2, 2),
+        (true, OpCode::MULTI_READ, 2),
+        (true, OpCode::DELETE, 1),
+    ];
+    for (is_queued, op, nth) in requests {
         for (fate, expires) in [
             (RequestFate::Withheld, false),
             (RequestFate::Delivered, false),
@@ -160,7 +165,7 @@ async fn acquire_survives_a_lost_request_or_reply_and_the_end_of_its_session() {
 /// The client gives up its session while the server still has the node.
 #[tokio::test(start_paused = true)]
 async fn node_of_previous_session_is_not_adopted() {
-    for (is_queued, nth) in CREATES {
+    for (is_queued, nth) in [(false, 1), (true, 1), (true, 2)] {
         let server = simulated_server();
         let (other, _) = connect(&server).await;
         let (client, proxy) = proxied(&server, Duration::from_secs(4)).await;
