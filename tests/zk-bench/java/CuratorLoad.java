@@ -8,6 +8,7 @@
 //   <host:port> <path> tasks:<threads per session> <sessions> <warm ms> <measured ms>
 //   <host:port> <path> cold-keys 1 <warm ms> <measured ms>
 //   <host:port> <path> overload:<calls per second> <contenders> <warm ms> <measured ms>
+//   <host:port> <path> naive-overload:<calls per second> <contenders> <warm ms> <measured ms>
 //   <host:port> <path> semaphore:<leases> <contenders> <warm ms> <measured ms>
 //   <host:port> <path> latch <contenders> <warm ms> <measured ms>
 //   <host:port> <path> latch:dies <contenders> <warm ms> <measured ms>
@@ -40,7 +41,9 @@ import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.locks.Lock;
 import java.util.concurrent.locks.LockSupport;
+import java.util.concurrent.locks.ReentrantLock;
 import org.apache.curator.framework.CuratorFramework;
 import org.apache.curator.framework.CuratorFrameworkFactory;
 import org.apache.curator.framework.recipes.cache.CuratorCache;
@@ -132,12 +135,16 @@ public final class CuratorLoad {
     }
 
     /** Starts a timed call on a thread of its own at every interval, until the run ends. */
-    private void overload(CuratorFramework client, String path, long intervalNanos) {
+    private void overload(CuratorFramework client, String path, long intervalNanos, boolean isNaive) {
         InterProcessMutex mutex = new InterProcessMutex(client, path);
+        // This keeps a session's other calls out of the mutex's queue, which each waiter lists.
+        Lock sessionLock = new ReentrantLock(true);
         ExecutorService calls = Executors.newCachedThreadPool();
         for (long next = System.nanoTime(); !isFinished(); next += intervalNanos) {
             LockSupport.parkNanos(next - System.nanoTime());
-            calls.execute(() -> call(mutex));
+            // A lock of its own lets every call through.
+            Lock local = isNaive ? new ReentrantLock() : sessionLock;
+            calls.execute(() -> call(local, mutex));
         }
         // Ending the session is much faster than letting thousands of calls leave the queue.
         calls.shutdownNow();
@@ -152,12 +159,21 @@ public final class CuratorLoad {
         }
     }
 
-    private void call(InterProcessMutex mutex) {
+    /** Acquires {@code local} and then the mutex, within one timeout. */
+    private void call(Lock local, InterProcessMutex mutex) {
+        long deadline = System.nanoTime() + TimeUnit.MILLISECONDS.toNanos(OVERLOAD_TIMEOUT_MS);
         try {
-            if (mutex.acquire(OVERLOAD_TIMEOUT_MS, TimeUnit.MILLISECONDS)) {
-                granted(System.nanoTime());
-                releasing();
-                mutex.release();
+            if (!local.tryLock(OVERLOAD_TIMEOUT_MS, TimeUnit.MILLISECONDS)) {
+                return;
+            }
+            try {
+                if (mutex.acquire(deadline - System.nanoTime(), TimeUnit.NANOSECONDS)) {
+                    granted(System.nanoTime());
+                    releasing();
+                    mutex.release();
+                }
+            } finally {
+                local.unlock();
             }
         } catch (Exception e) {
             // The calls that remain at the end are interrupted.
@@ -310,7 +326,7 @@ public final class CuratorLoad {
     /** Runs the workload from `queues.rs`. */
     private static String runQueue(String[] fields) throws Exception {
         boolean takes = fields[2].startsWith("take");
-        int items = Integer.parseInt(fields[2].substring(fields[2].indexOf(':') + 1));
+        int items = parameter(fields[2]);
         int contenders = Integer.parseInt(fields[3]);
         byte[] item = new byte[100];
         List<CuratorFramework> clients = new ArrayList<>();
@@ -456,26 +472,31 @@ public final class CuratorLoad {
         return Double.toString(sorted[at] / 1e3);
     }
 
+    /** Returns the number in a workload such as {@code tasks:8}. */
+    private static int parameter(String workload) {
+        return Integer.parseInt(workload.substring(workload.indexOf(':') + 1));
+    }
+
     private static String run(String[] fields) throws Exception {
         boolean elects = fields[2].startsWith("latch");
-        int leases = fields[2].startsWith("semaphore:") ? Integer.parseInt(fields[2].substring("semaphore:".length())) : 0;
+        int leases = fields[2].startsWith("semaphore:") ? parameter(fields[2]) : 0;
         List<CuratorFramework> clients = new ArrayList<>();
         for (int i = Integer.parseInt(fields[3]); i > 0; i--) {
             clients.add(connect(fields[0]));
         }
         CuratorLoad load = new CuratorLoad(Math.max(1, leases), Long.parseLong(fields[4]), Long.parseLong(fields[5]));
         List<Thread> contenders = new ArrayList<>();
-        int threads = fields[2].startsWith("tasks:") ? Integer.parseInt(fields[2].substring("tasks:".length())) : 1;
+        int threads = fields[2].startsWith("tasks:") ? parameter(fields[2]) : 1;
         for (int i = 0; i < threads * clients.size(); i++) {
             CuratorFramework client = clients.get(i % clients.size());
             Thread contender;
             if (elects) {
                 boolean dies = fields[2].equals("latch:dies");
                 contender = new Thread(() -> load.elect(client, fields[0], fields[1], clients.size(), dies));
-            } else if (fields[2].startsWith("overload:")) {
-                int rate = Integer.parseInt(fields[2].substring("overload:".length()));
-                long intervalNanos = TimeUnit.SECONDS.toNanos(clients.size()) / rate;
-                contender = new Thread(() -> load.overload(client, fields[1], intervalNanos));
+            } else if (fields[2].contains("overload:")) {
+                long intervalNanos = TimeUnit.SECONDS.toNanos(clients.size()) / parameter(fields[2]);
+                boolean isNaive = fields[2].startsWith("naive-");
+                contender = new Thread(() -> load.overload(client, fields[1], intervalNanos, isNaive));
             } else {
                 boolean isCold = fields[2].equals("cold-keys");
                 Recipe recipe = isCold ? coldKeys(client, fields[1]) : recipe(client, fields[1], leases);

@@ -51,6 +51,7 @@ pub(crate) const LOCKS: &[Scenario] = &[
     ("overload, 1 session, 2 ms RTT", Recipe::Overload(2000), 1, Delayed),
     ("overload, 8 sessions, 2 ms RTT", Recipe::Overload(2000), 8, Delayed),
     ("overload, 30 sessions, 2 ms RTT", Recipe::Overload(2000), 30, Delayed),
+    ("naive overload, 30 sessions, 2 ms RTT", Recipe::NaiveOverload(2000), 30, Delayed),
     ("outer timeout, 1 session, 2 ms RTT", Recipe::OuterTimeout(200), 1, Delayed),
     ("outer timeout, 30 sessions, 2 ms RTT", Recipe::OuterTimeout(200), 30, Delayed),
     // This is last, because the server deletes the keys' containers during the next minutes.
@@ -120,7 +121,7 @@ pub(crate) fn run(harness: &Harness, scenarios: &[Scenario], span: Span) -> Benc
             // Another scenario makes the JVMs recompile, so none runs between this and the rounds.
             let [ours, curator] = &mut clients;
             // An overload runs the code of the mutex scenarios, and has no stable rate to wait for.
-            let span = if let Recipe::Overload(_) | Recipe::OuterTimeout(_) = scenario.1 {
+            let span = if scenario.1.is_overload() {
                 OVERLOAD_SPAN
             } else {
                 warm_client(ours, scenario, Duration::ZERO)?;
@@ -132,15 +133,16 @@ pub(crate) fn run(harness: &Harness, scenarios: &[Scenario], span: Span) -> Benc
                 _ => format!("{}, {fsync}, {}", server.name, scenario.0),
             };
             let libraries = match scenario.1 {
-                Recipe::OuterTimeout(_) => 1,
-                _ => clients.len(),
+                Recipe::OuterTimeout(_) => &mut clients[..1],
+                Recipe::NaiveOverload(_) => &mut clients[1..],
+                _ => &mut clients[..],
             };
-            for index in harness.turns(libraries) {
-                let result = clients[index].run(&load(scenario, span))?;
+            for index in harness.turns(libraries.len()) {
+                let result = libraries[index].run(&load(scenario, span))?;
                 add_result(
                     &mut figures,
                     &case,
-                    &clients[index].name,
+                    &libraries[index].name,
                     scenario.1,
                     &result,
                 );
@@ -165,7 +167,7 @@ fn add_result(figures: &mut Figures, case: &str, library: &str, recipe: Recipe, 
             cpu,
         ],
         // There may be no grant to time or to divide by.
-        Recipe::Overload(_) | Recipe::OuterTimeout(_) => &[("grants/s", rate)],
+        _ if recipe.is_overload() => &[("grants/s", rate)],
         // A leader sleeps before it steps down, so an election has no meaningful rate or CPU time.
         Recipe::Latch(_) => &[("failover p50 µs", p50), ("failover p99 µs", p99)],
         _ => &[("items/s", rate), cpu],

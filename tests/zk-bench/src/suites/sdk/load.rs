@@ -29,6 +29,9 @@ pub(crate) enum Recipe {
     ColdKeys,
     /// `InterProcessMutex`, with the given number of timed calls per second from all contenders.
     Overload(u32),
+    /// Like `Overload`, but without the local lock in front of Curator's mutex. `zk-recipes` needs
+    /// none.
+    NaiveOverload(u32),
     /// Like `Overload`, but an outer timeout covers the wait and some work. Curator has no such
     /// timeout.
     OuterTimeout(u32),
@@ -48,6 +51,14 @@ pub(crate) enum Recipe {
 }
 
 impl Recipe {
+    /// Returns whether calls arrive faster than the lock can serve them.
+    pub(super) fn is_overload(self) -> bool {
+        matches!(
+            self,
+            Self::Overload(_) | Self::NaiveOverload(_) | Self::OuterTimeout(_)
+        )
+    }
+
     /// Returns how many contenders may hold the lock, a lease or leadership at the same time.
     pub(super) fn max_holders(self) -> u32 {
         match self {
@@ -55,6 +66,7 @@ impl Recipe {
             | Self::Tasks(_)
             | Self::ColdKeys
             | Self::Overload(_)
+            | Self::NaiveOverload(_)
             | Self::OuterTimeout(_)
             | Self::Latch(_) => 1,
             Self::Semaphore(leases) => leases,
@@ -86,6 +98,7 @@ impl fmt::Display for Load {
             Recipe::Tasks(tasks) => write!(f, "tasks:{tasks}")?,
             Recipe::ColdKeys => f.write_str("cold-keys")?,
             Recipe::Overload(rate) => write!(f, "overload:{rate}")?,
+            Recipe::NaiveOverload(rate) => write!(f, "naive-overload:{rate}")?,
             Recipe::OuterTimeout(rate) => write!(f, "outer-timeout:{rate}")?,
             Recipe::Semaphore(leases) => write!(f, "semaphore:{leases}")?,
             Recipe::Latch(StepDown::CloseLatch) => f.write_str("latch")?,
@@ -120,6 +133,7 @@ impl FromStr for Load {
                     match recipe {
                         "tasks" => Recipe::Tasks(number),
                         "overload" => Recipe::Overload(number),
+                        "naive-overload" => Recipe::NaiveOverload(number),
                         "outer-timeout" => Recipe::OuterTimeout(number),
                         "semaphore" => Recipe::Semaphore(number),
                         "put" => Recipe::Put(number),
@@ -273,6 +287,7 @@ mod tests {
             Recipe::Tasks(8),
             Recipe::ColdKeys,
             Recipe::Overload(2000),
+            Recipe::NaiveOverload(2000),
             Recipe::OuterTimeout(200),
             Recipe::Semaphore(3),
             Recipe::Put(9),

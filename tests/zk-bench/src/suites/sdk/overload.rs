@@ -1,7 +1,7 @@
 //! The overload workload: calls arrive at a fixed rate, whether or not earlier ones have returned.
 //!
 //! `tests/zk-bench/java/CuratorLoad.java` makes the calls of [`call_with_timeout`] with a thread
-//! for each.
+//! for each, and a fair local lock in front of each session's mutex.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

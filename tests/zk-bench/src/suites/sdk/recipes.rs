@@ -107,13 +107,13 @@ async fn run_contenders(load: &Load) -> Result<LoadResult, Box<dyn Error + Send 
                 };
                 tokio::spawn(contend(tracker, acquire))
             }
-            Recipe::Overload(rate) | Recipe::OuterTimeout(rate) => {
+            Recipe::Overload(rate) | Recipe::NaiveOverload(rate) | Recipe::OuterTimeout(rate) => {
                 let mutex = InterProcessMutex::new(&client, load.path.as_str())?;
                 let interval = Duration::from_secs(u64::try_from(load.contenders)?) / rate;
-                if let Recipe::Overload(_) = load.recipe {
-                    tokio::spawn(run_service(mutex, interval, tracker, call_with_timeout))
-                } else {
+                if let Recipe::OuterTimeout(_) = load.recipe {
                     tokio::spawn(run_service(mutex, interval, tracker, call_in_outer_timeout))
+                } else {
+                    tokio::spawn(run_service(mutex, interval, tracker, call_with_timeout))
                 }
             }
             Recipe::Semaphore(leases) => {
