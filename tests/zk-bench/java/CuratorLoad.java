@@ -14,6 +14,7 @@
 //   <host:port> <path> latch:dies <contenders> <warm ms> <measured ms>
 //   <host:port> <path> put:<items> <producers> 0 0
 //   <host:port> <path> take:<items> <consumers> 0 0
+//   <host:port> <path> take-pipelined:<items> <consumers> 0 0
 //   <host:port> <path> cache <nodes> 0 0
 //
 // The program exits if a contender fails or the number of concurrent holders exceeds the limit.
@@ -37,9 +38,12 @@ import java.util.Arrays;
 import java.util.List;
 import java.util.Locale;
 import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.Executor;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
+import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.ThreadLocalRandom;
+import java.util.concurrent.ThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.locks.Lock;
 import java.util.concurrent.locks.LockSupport;
@@ -66,6 +70,8 @@ public final class CuratorLoad {
     /** How long a leader keeps leadership after all other participants have queued. */
     private static final int TERM_MS = 20;
     private static final int OVERLOAD_TIMEOUT_MS = 1_000;
+    /** The threads of a pipelined consumer: one for each item that `queues.rs` prefetches. */
+    private static final int CONSUMER_THREADS = 64;
 
     /** Acquires a lock or lease and returns the action that releases it. */
     private interface Recipe {
@@ -303,10 +309,19 @@ public final class CuratorLoad {
         }
     };
 
-    /** Starts a queue whose consumer counts down {@code items}, or a producer if that is null. */
-    private static DistributedQueue<byte[]> queue(
-            CuratorFramework client, String path, CountDownLatch items, boolean putInBackground) throws Exception {
-        QueueConsumer<byte[]> consumer = items == null ? null : new QueueConsumer<byte[]>() {
+    private static DistributedQueue<byte[]> startProducer(CuratorFramework client, String path, boolean inBackground)
+            throws Exception {
+        DistributedQueue<byte[]> queue = QueueBuilder.builder(client, null, SERIALIZER, path)
+                .putInBackground(inBackground)
+                .buildQueue();
+        queue.start();
+        return queue;
+    }
+
+    /** Starts a consumer that counts down {@code items}. */
+    private static DistributedQueue<byte[]> startConsumer(
+            CuratorFramework client, String path, CountDownLatch items, Executor executor) throws Exception {
+        QueueConsumer<byte[]> consumer = new QueueConsumer<byte[]>() {
             @Override
             public void consumeMessage(byte[] message) {
                 items.countDown();
@@ -317,10 +332,18 @@ public final class CuratorLoad {
         };
         DistributedQueue<byte[]> queue = QueueBuilder.builder(client, consumer, SERIALIZER, path)
                 .lockPath(path + "-locks")
-                .putInBackground(putInBackground)
+                .executor(executor)
                 .buildQueue();
         queue.start();
         return queue;
+    }
+
+    /** Starts the threads at once, so that this is not measured. */
+    private static ExecutorService startConsumerThreads() {
+        ThreadPoolExecutor pool = new ThreadPoolExecutor(
+                CONSUMER_THREADS, CONSUMER_THREADS, 0, TimeUnit.SECONDS, new LinkedBlockingQueue<>());
+        pool.prestartAllCoreThreads();
+        return pool;
     }
 
     /** Runs the workload from `queues.rs`. */
@@ -330,12 +353,17 @@ public final class CuratorLoad {
         int contenders = Integer.parseInt(fields[3]);
         byte[] item = new byte[100];
         List<CuratorFramework> clients = new ArrayList<>();
+        boolean isPipelined = fields[2].startsWith("take-pipelined:");
+        List<ExecutorService> pools = new ArrayList<>();
         for (int i = 0; i < contenders; i++) {
             clients.add(connect(fields[0]));
+            if (isPipelined) {
+                pools.add(startConsumerThreads());
+            }
         }
         if (takes) {
             CuratorFramework producer = connect(fields[0]);
-            DistributedQueue<byte[]> queue = queue(producer, fields[1], null, true);
+            DistributedQueue<byte[]> queue = startProducer(producer, fields[1], true);
             for (int i = 0; i < items; i++) {
                 queue.put(item);
             }
@@ -351,8 +379,10 @@ public final class CuratorLoad {
         List<DistributedQueue<byte[]>> queues = new ArrayList<>();
         if (takes) {
             CountDownLatch left = new CountDownLatch(items);
-            for (CuratorFramework client : clients) {
-                queues.add(queue(client, fields[1], left, true));
+            for (int i = 0; i < contenders; i++) {
+                // Curator's default executor runs each item on the queue's own thread.
+                Executor executor = isPipelined ? pools.get(i) : Runnable::run;
+                queues.add(startConsumer(clients.get(i), fields[1], left, executor));
             }
             if (!left.await(2, TimeUnit.MINUTES)) {
                 throw new IllegalStateException(left.getCount() + " items still queued after 2 minutes");
@@ -360,7 +390,7 @@ public final class CuratorLoad {
         } else {
             List<Thread> producers = new ArrayList<>();
             for (CuratorFramework client : clients) {
-                DistributedQueue<byte[]> queue = queue(client, fields[1], null, false);
+                DistributedQueue<byte[]> queue = startProducer(client, fields[1], false);
                 queues.add(queue);
                 Thread producer = new Thread(() -> {
                     try {
@@ -383,6 +413,12 @@ public final class CuratorLoad {
         double cores = (system.getProcessCpuTime() - cpu) / 1e9 / seconds;
         for (DistributedQueue<byte[]> queue : queues) {
             queue.close();
+        }
+        for (ExecutorService pool : pools) {
+            pool.shutdown();
+            if (!pool.awaitTermination(2, TimeUnit.MINUTES)) {
+                throw new IllegalStateException("consumers still running after 2 minutes");
+            }
         }
         clients.forEach(CuratorFramework::close);
         int all = takes ? items : items * contenders;

@@ -166,6 +166,7 @@ fn recipes_command_prints_one_result_per_input_line() {
             ("/leaders/b latch:dies 3 20 1000", true),
             ("/jobs/a put:50 2 0 0", false),
             ("/jobs/b take:100 3 0 0", false),
+            ("/jobs/c take-pipelined:100 3 0 0", false),
         ] {
             worker.send(&format!("{addr} {load}"));
             let result: Value = serde_json::from_str(&worker.recv()).unwrap();

@@ -43,7 +43,8 @@ pub(crate) enum Recipe {
     Put(u32),
     /// `DistributedQueue` prefilled with the given number of items, which the consumers drain.
     Take(u32),
-    /// Like `Take`, but `zk-recipes` prefetches items and does not wait for acks.
+    /// Like `Take`, but `zk-recipes` prefetches items and does not wait for acks, and each of
+    /// Curator's consumers has a thread pool.
     TakePipelined(u32),
     /// `CuratorCache` on [`Load::path`]. For this recipe, [`Load::contenders`] holds the expected
     /// number of cached nodes.
