@@ -1,6 +1,6 @@
 // Apache Curator versions of the workloads in `recipes.rs`, `overload.rs`, `elections.rs`,
-// `queues.rs` and `caches.rs`. Each contender has a dedicated thread, and except in `tasks` a
-// dedicated session.
+// `queues.rs` and `caches.rs`. Each contender has a dedicated thread, and except in `tasks` and
+// `held-semaphore` a dedicated session.
 //
 // Reads one command per line from stdin, and prints one line of JSON when the run completes:
 //
@@ -10,6 +10,7 @@
 //   <host:port> <path> overload:<calls per second> <contenders> <warm ms> <measured ms>
 //   <host:port> <path> naive-overload:<calls per second> <contenders> <warm ms> <measured ms>
 //   <host:port> <path> semaphore:<leases> <contenders> <warm ms> <measured ms>
+//   <host:port> <path> held-semaphore:<leases> <sessions> <warm ms> <measured ms>
 //   <host:port> <path> latch <contenders> <warm ms> <measured ms>
 //   <host:port> <path> latch:dies <contenders> <warm ms> <measured ms>
 //   <host:port> <path> put:<items> <producers> 0 0
@@ -70,6 +71,7 @@ public final class CuratorLoad {
     /** How long a leader keeps leadership after all other participants have queued. */
     private static final int TERM_MS = 20;
     private static final int OVERLOAD_TIMEOUT_MS = 1_000;
+    private static final int LEASE_HOLD_MS = 20;
     /** The threads of a pipelined consumer: one for each item that `queues.rs` prefetches. */
     private static final int CONSUMER_THREADS = 64;
 
@@ -120,13 +122,16 @@ public final class CuratorLoad {
         released = System.nanoTime();
     }
 
-    private void contend(Recipe recipe) {
+    private void contend(Recipe recipe, int holdMs) {
         try {
             long now;
             do {
                 Release release = recipe.acquire();
                 now = System.nanoTime();
                 granted(now);
+                if (holdMs > 0) {
+                    Thread.sleep(holdMs);
+                }
                 releasing();
                 release.run();
             } while (now - until < 0);
@@ -515,15 +520,17 @@ public final class CuratorLoad {
 
     private static String run(String[] fields) throws Exception {
         boolean elects = fields[2].startsWith("latch");
-        int leases = fields[2].startsWith("semaphore:") ? parameter(fields[2]) : 0;
+        int leases = fields[2].contains("semaphore:") ? parameter(fields[2]) : 0;
         List<CuratorFramework> clients = new ArrayList<>();
         for (int i = Integer.parseInt(fields[3]); i > 0; i--) {
             clients.add(connect(fields[0]));
         }
         CuratorLoad load = new CuratorLoad(Math.max(1, leases), Long.parseLong(fields[4]), Long.parseLong(fields[5]));
         List<Thread> contenders = new ArrayList<>();
-        int threads = fields[2].startsWith("tasks:") ? parameter(fields[2]) : 1;
-        for (int i = 0; i < threads * clients.size(); i++) {
+        boolean holds = fields[2].startsWith("held-");
+        int threadsPerSession = fields[2].startsWith("tasks:") ? parameter(fields[2]) : 1;
+        int threads = holds ? leases : threadsPerSession * clients.size();
+        for (int i = 0; i < threads; i++) {
             CuratorFramework client = clients.get(i % clients.size());
             Thread contender;
             if (elects) {
@@ -536,7 +543,7 @@ public final class CuratorLoad {
             } else {
                 boolean isCold = fields[2].equals("cold-keys");
                 Recipe recipe = isCold ? coldKeys(client, fields[1]) : recipe(client, fields[1], leases);
-                contender = new Thread(() -> load.contend(recipe));
+                contender = new Thread(() -> load.contend(recipe, holds ? LEASE_HOLD_MS : 0));
             }
             contender.start();
             contenders.add(contender);

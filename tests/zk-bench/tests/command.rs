@@ -162,6 +162,7 @@ fn recipes_command_prints_one_result_per_input_line() {
             ("/locks/d tasks:4 1 20 200", true),
             ("/locks/e cold-keys 1 20 200", true),
             ("/locks/f outer-timeout:200 2 20 500", true),
+            ("/locks/g held-semaphore:6 2 20 200", false),
             ("/leaders/a latch 3 20 1000", true),
             ("/leaders/b latch:dies 3 20 1000", true),
             ("/jobs/a put:50 2 0 0", false),

@@ -82,10 +82,11 @@ const SECTIONS: [Section; 7] = [
 
 /// The label, suite, case and metric of each row in the README.
 #[rustfmt::skip]
-const HEADLINES: [[&str; 4]; 8] = [
+const HEADLINES: [[&str; 4]; 9] = [
     ["Mutex, 8 contenders, loopback", "recipes", "mutex, 8 contenders", "grants/s"],
     ["Mutex, 8 contenders, 2 ms RTT", "recipes", "mutex, 8 contenders, 2 ms RTT", "grants/s"],
     ["Mutex, overloaded, 2 ms RTT", "recipes", "overload, 30 sessions, 2 ms RTT", "grants/s"],
+    ["Semaphore, 50 leases, 2 ms RTT", "recipes", "semaphore, 50 leases, 10 clients, 2 ms RTT", "grants/s"],
     ["Queue, 1 producer", "recipes", "put, 1 producer", "items/s"],
     ["Queue, 1 at-least-once consumer", "recipes", "take 500 items, 1 consumer", "items/s"],
     ["Standalone, 256 writes in flight", "standalone", "set-4x64, fsync on", "ops/s"],

@@ -48,6 +48,7 @@ pub(crate) const LOCKS: &[Scenario] = &[
     ("semaphore, 3 leases, 8 contenders", Recipe::Semaphore(3), 8, Loopback),
     ("mutex, 8 contenders, 2 ms RTT", Recipe::Mutex, 8, Delayed),
     ("mutex, 8 tasks of 1 session, 2 ms RTT", Recipe::Tasks(8), 1, Delayed),
+    ("semaphore, 50 leases, 10 clients, 2 ms RTT", Recipe::HeldSemaphore(50), 10, Delayed),
     ("overload, 1 session, 2 ms RTT", Recipe::Overload(2000), 1, Delayed),
     ("overload, 8 sessions, 2 ms RTT", Recipe::Overload(2000), 8, Delayed),
     ("overload, 30 sessions, 2 ms RTT", Recipe::Overload(2000), 30, Delayed),
@@ -160,7 +161,11 @@ fn add_result(figures: &mut Figures, case: &str, library: &str, recipe: Recipe, 
         cores.zip(rate).map(|(cores, rate)| cores * 1e6 / rate),
     );
     let metrics: &[_] = match recipe {
-        Recipe::Mutex | Recipe::Tasks(_) | Recipe::ColdKeys | Recipe::Semaphore(_) => &[
+        Recipe::Mutex
+        | Recipe::Tasks(_)
+        | Recipe::ColdKeys
+        | Recipe::Semaphore(_)
+        | Recipe::HeldSemaphore(_) => &[
             ("grants/s", rate),
             ("handoff p50 µs", p50),
             ("handoff p99 µs", p99),

@@ -37,6 +37,9 @@ pub(crate) enum Recipe {
     OuterTimeout(u32),
     /// `InterProcessSemaphoreV2` with the given number of leases.
     Semaphore(u32),
+    /// Like `Semaphore`, but the sessions together have a task for each lease, and the tasks hold
+    /// their leases for a while.
+    HeldSemaphore(u32),
     /// `LeaderLatch`. The field specifies how each leader steps down.
     Latch(StepDown),
     /// `DistributedQueue`, where each producer puts the given number of items.
@@ -70,7 +73,7 @@ impl Recipe {
             | Self::NaiveOverload(_)
             | Self::OuterTimeout(_)
             | Self::Latch(_) => 1,
-            Self::Semaphore(leases) => leases,
+            Self::Semaphore(leases) | Self::HeldSemaphore(leases) => leases,
             Self::Put(_) | Self::Take(_) | Self::TakePipelined(_) | Self::Cache => u32::MAX,
         }
     }
@@ -102,6 +105,7 @@ impl fmt::Display for Load {
             Recipe::NaiveOverload(rate) => write!(f, "naive-overload:{rate}")?,
             Recipe::OuterTimeout(rate) => write!(f, "outer-timeout:{rate}")?,
             Recipe::Semaphore(leases) => write!(f, "semaphore:{leases}")?,
+            Recipe::HeldSemaphore(leases) => write!(f, "held-semaphore:{leases}")?,
             Recipe::Latch(StepDown::CloseLatch) => f.write_str("latch")?,
             Recipe::Latch(StepDown::KillSession) => f.write_str("latch:dies")?,
             Recipe::Put(items) => write!(f, "put:{items}")?,
@@ -137,6 +141,7 @@ impl FromStr for Load {
                         "naive-overload" => Recipe::NaiveOverload(number),
                         "outer-timeout" => Recipe::OuterTimeout(number),
                         "semaphore" => Recipe::Semaphore(number),
+                        "held-semaphore" => Recipe::HeldSemaphore(number),
                         "put" => Recipe::Put(number),
                         "take" => Recipe::Take(number),
                         "take-pipelined" => Recipe::TakePipelined(number),
@@ -291,6 +296,7 @@ mod tests {
             Recipe::NaiveOverload(2000),
             Recipe::OuterTimeout(200),
             Recipe::Semaphore(3),
+            Recipe::HeldSemaphore(50),
             Recipe::Put(9),
             Recipe::Take(7),
             Recipe::TakePipelined(7),

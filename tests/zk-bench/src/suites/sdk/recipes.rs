@@ -1,5 +1,5 @@
-//! The `zk-recipes` lock workload: each contender repeatedly acquires a lock and releases it
-//! immediately.
+//! The `zk-recipes` lock workload: each contender repeatedly acquires a lock and releases it,
+//! immediately unless the recipe says otherwise.
 //!
 //! The leader election workload is in [`elections`], and the queue workloads are in [`queues`].
 //!
@@ -27,6 +27,9 @@ use crate::suites::sdk::load::{
 };
 use crate::suites::sdk::overload::{call_in_outer_timeout, call_with_timeout, run_service};
 use crate::suites::sdk::queues;
+
+/// How long each lease of a [`Recipe::HeldSemaphore`] is held.
+const LEASE_HOLD: Duration = Duration::from_millis(20);
 
 /// Reads one [`Load`] per line from stdin, runs it, and writes the result to stdout as a line of
 /// JSON.
@@ -79,25 +82,25 @@ async fn run_contenders(load: &Load) -> Result<LoadResult, Box<dyn Error + Send 
     // Use `tokio::spawn`, as a real application would. A `LocalSet` would add overhead, because it
     // polls the runtime's driver one extra time per iteration.
     let mut tasks = Vec::new();
-    let tasks_per_client = match load.recipe {
-        Recipe::Tasks(tasks) => usize::try_from(tasks)?,
-        _ => 1,
+    let task_count = match load.recipe {
+        Recipe::Tasks(tasks) => clients.len() * usize::try_from(tasks)?,
+        Recipe::HeldSemaphore(leases) => usize::try_from(leases)?,
+        _ => clients.len(),
     };
-    let contenders = clients
-        .iter()
-        .cycle()
-        .take(clients.len() * tasks_per_client);
-    let contenders: Vec<_> = contenders.cloned().collect();
+    let contenders = clients.iter().cloned().enumerate().cycle();
+    let contenders: Vec<_> = contenders.take(task_count).collect();
+    // The tasks of a session share a handle, as those of a service would.
+    let mut semaphores = Vec::new();
     if let Recipe::Latch(_) = load.recipe {
         // A participant replaces a client whose session it ends, and closes its last one itself.
         clients.clear();
     }
-    for client in contenders {
+    for (session, client) in contenders {
         let tracker = Arc::clone(&tracker);
         tasks.push(match load.recipe {
             Recipe::Mutex | Recipe::Tasks(_) => {
                 let mutex = InterProcessMutex::new(&client, load.path.as_str())?;
-                tokio::spawn(contend(tracker, async move || mutex.acquire().await))
+                tokio::spawn(contend(tracker, None, async move || mutex.acquire().await))
             }
             Recipe::ColdKeys => {
                 let keys = KeyedMutex::new(&client, load.path.as_str())?;
@@ -105,7 +108,7 @@ async fn run_contenders(load: &Load) -> Result<LoadResult, Box<dyn Error + Send 
                     let key = fastrand::u64(..).to_string();
                     keys.key(key)?.acquire().await
                 };
-                tokio::spawn(contend(tracker, acquire))
+                tokio::spawn(contend(tracker, None, acquire))
             }
             Recipe::Overload(rate) | Recipe::NaiveOverload(rate) | Recipe::OuterTimeout(rate) => {
                 let mutex = InterProcessMutex::new(&client, load.path.as_str())?;
@@ -116,10 +119,15 @@ async fn run_contenders(load: &Load) -> Result<LoadResult, Box<dyn Error + Send 
                     tokio::spawn(run_service(mutex, interval, tracker, call_with_timeout))
                 }
             }
-            Recipe::Semaphore(leases) => {
-                let semaphore = InterProcessSemaphoreV2::new(&client, load.path.as_str(), leases)?;
+            Recipe::Semaphore(leases) | Recipe::HeldSemaphore(leases) => {
+                if session == semaphores.len() {
+                    let path = load.path.as_str();
+                    semaphores.push(InterProcessSemaphoreV2::new(&client, path, leases)?);
+                }
+                let semaphore = semaphores[session].clone();
+                let hold = matches!(load.recipe, Recipe::HeldSemaphore(_)).then_some(LEASE_HOLD);
                 let acquire = async move || semaphore.acquire().await;
-                tokio::spawn(contend(tracker, acquire))
+                tokio::spawn(contend(tracker, hold, acquire))
             }
             Recipe::Put(_) | Recipe::Take(_) | Recipe::TakePipelined(_) | Recipe::Cache => {
                 unreachable!("queue and cache workloads have no contenders")
@@ -156,12 +164,16 @@ async fn run_contenders(load: &Load) -> Result<LoadResult, Box<dyn Error + Send 
 
 async fn contend(
     tracker: Arc<GrantTracker>,
+    hold: Option<Duration>,
     acquire: impl AsyncFn() -> Result<Guard, zk_recipes::Error>,
 ) -> Result<(), String> {
     loop {
         let guard = acquire().await.map_err(|error| error.to_string())?;
         let now = Instant::now();
         tracker.on_grant(now, guard.fencing_token().get())?;
+        if let Some(hold) = hold {
+            tokio::time::sleep(hold).await;
+        }
         tracker.on_release();
         guard.release().await.map_err(|error| error.to_string())?;
         if now >= tracker.end {
