@@ -73,6 +73,10 @@ impl Spread {
             max,
         })
     }
+
+    pub(crate) fn overlaps(self, other: Self) -> bool {
+        self.min <= other.max && other.min <= self.max
+    }
 }
 
 #[cfg(test)]

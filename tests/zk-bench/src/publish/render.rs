@@ -143,20 +143,28 @@ fn render(docs: &Path) -> BenchResult<Vec<(&'static str, String)>> {
 }
 
 fn headlines(results: &Value) -> BenchResult<Table> {
-    let mut rows = Table::new(&["Per second: median [range]", "This project", "Apache"]);
+    let mut rows = Table::new(&[
+        "Per second: median [range]",
+        "This project",
+        "Apache",
+        "Ratio",
+    ]);
     for [label, suite, case, metric] in HEADLINES {
         let figures = Figures::from_json(&results[suite]).ok_or_else(|| invalid(suite))?;
         let [ours, theirs] = figures.competitors()[..] else {
             return Err(invalid(suite));
         };
-        let cell = |name| {
-            let spread = figures.spread(case, metric, name);
-            spread
-                .map(|it| table::spread(Some(it)))
-                .ok_or_else(|| invalid(case))
-        };
-        let theirs = format!("{theirs}: {}", cell(theirs)?);
-        rows.add_row(vec![label.to_owned(), cell(ours)?, theirs]);
+        let spreads = [ours, theirs].map(|name| figures.spread(case, metric, name));
+        if spreads.contains(&None) {
+            return Err(invalid(case));
+        }
+        let [our_spread, their_spread] = spreads;
+        rows.add_row(vec![
+            label.to_owned(),
+            table::spread(our_spread),
+            format!("{theirs}: {}", table::spread(their_spread)),
+            table::ratio(our_spread, their_spread),
+        ]);
     }
     Ok(rows)
 }

@@ -61,10 +61,6 @@ impl Figures {
         Spread::of(series.rounds.iter().copied())
     }
 
-    fn median(&self, case: &str, metric: &str, competitor: &str) -> Option<f64> {
-        Some(self.spread(case, metric, competitor)?.median)
-    }
-
     /// Returns the cases that have `metric`.
     pub(crate) fn cases(&self, metric: &str) -> Vec<&str> {
         let series = self.0.iter().filter(|series| series.metric == metric);
@@ -83,8 +79,8 @@ impl Figures {
         distinct(self.0.iter().map(|series| series.competitor.as_str()))
     }
 
-    /// Formats a table of medians and ranges. With two competitors, it also has the ratio of the
-    /// first one's median to the second one's.
+    /// Formats a table of medians and ranges. With two competitors, it also has their
+    /// [`table::ratio`].
     pub(crate) fn text(&self) -> String {
         let competitors = self.competitors();
         let mut heading = [&["case", "metric"], &competitors[..]].concat();
@@ -100,8 +96,8 @@ impl Figures {
                 .map(|name| self.spread(case, metric, name));
             cells.extend(spreads.map(table::spread));
             if let [first, second] = competitors[..] {
-                let median = |name| self.median(case, metric, name);
-                cells.push(table::ratio(median(first), median(second)));
+                let spread = |name| self.spread(case, metric, name);
+                cells.push(table::ratio(spread(first), spread(second)));
             }
             rows.add_row(cells);
         }
@@ -152,12 +148,12 @@ mod tests {
     #[test]
     fn ratio_compares_the_medians_of_all_rounds() {
         let mut figures = Figures::default();
-        for (ours, theirs) in [(60.0, 200.0), (500.0, 100.0), (10.0, 900.0)] {
+        for (ours, theirs) in [(60.0, 200.0), (90.0, 100.0), (10.0, 900.0)] {
             figures.add("get", "p50", "ours", ours);
             figures.add("get", "p50", "theirs", theirs);
         }
         let text = figures.text();
-        let row = "| 60.0 [10.0–500] | 200 [100–900] |  0.30 |";
+        let row = "| 60.0 [10.0–90.0] | 200 [100–900] |  0.30 |";
         assert!(text.contains(row), "{text}");
     }
 }

@@ -101,10 +101,14 @@ pub(crate) fn spread(spread: Option<Spread>) -> String {
     )
 }
 
-/// Formats `ours / theirs`. Returns a dash if either is missing.
-pub(crate) fn ratio(ours: Option<f64>, theirs: Option<f64>) -> String {
-    let both = ours.zip(theirs.filter(|theirs| *theirs > 0.0));
-    both.map_or_else(|| "-".to_owned(), |(ours, theirs)| number(ours / theirs))
+/// Formats the ratio of our median to theirs, or "tie" if the ranges overlap. Returns a dash if
+/// there is no ratio.
+pub(crate) fn ratio(ours: Option<Spread>, theirs: Option<Spread>) -> String {
+    match ours.zip(theirs) {
+        Some((ours, theirs)) if ours.overlaps(theirs) => "tie".to_owned(),
+        Some((ours, theirs)) if theirs.median > 0.0 => number(ours.median / theirs.median),
+        _ => "-".to_owned(),
+    }
 }
 
 #[cfg(test)]
@@ -116,6 +120,16 @@ mod tests {
         assert_eq!(number(1_234_567.8), "1,230,000");
         assert_eq!(number(123.4), "123");
         assert_eq!(number(1.234), "1.23");
+    }
+
+    #[test]
+    fn overlapping_ranges_are_a_tie() {
+        let ours = Spread::of([10.0, 20.0, 30.0]);
+        assert_eq!(ratio(ours, Spread::of([30.0, 80.0, 90.0])), "tie");
+        assert_eq!(ratio(ours, Spread::of([31.0, 80.0, 90.0])), "0.25");
+        assert_eq!(ratio(ours, Spread::of([1.0, 2.0, 10.0])), "tie");
+        assert_eq!(ratio(ours, Spread::of([0.0])), "-");
+        assert_eq!(ratio(ours, None), "-");
     }
 
     #[test]
