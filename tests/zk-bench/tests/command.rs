@@ -105,6 +105,12 @@ fn error_for_unknown_workload_includes_its_name() {
 }
 
 #[test]
+fn error_for_unknown_case_includes_its_name() {
+    let stderr = failure(&mut zk_bench("locks --case barrier"), 1);
+    assert!(stderr.contains("no case contains `barrier`"), "{stderr}");
+}
+
+#[test]
 fn locks_command_suggests_installing_jdk_when_java_is_missing() {
     let stderr = failure(zk_bench("locks").env_remove("JAVA_HOME").env("PATH", ""), 1);
     assert!(

@@ -92,6 +92,8 @@ pub(super) enum Command {
     /// Runs against both zk-server and Apache ZooKeeper.
     Locks {
         #[command(flatten)]
+        cases: CaseArgs,
+        #[command(flatten)]
         span: SpanArgs,
     },
     /// Compare leader election in zk-recipes and Apache Curator.
@@ -101,13 +103,18 @@ pub(super) enum Command {
     /// Apache ZooKeeper.
     Leader {
         #[command(flatten)]
+        cases: CaseArgs,
+        #[command(flatten)]
         span: SpanArgs,
     },
     /// Compare the queue recipes in zk-recipes and Apache Curator.
     ///
     /// Measures how fast producers add items, and how fast consumers receive and acknowledge them.
     /// Runs against both zk-server and Apache ZooKeeper.
-    Queue,
+    Queue {
+        #[command(flatten)]
+        cases: CaseArgs,
+    },
     /// Compare the cache recipes in zk-recipes and Apache Curator.
     ///
     /// Measures how long the cache takes to load all nodes, and how much memory it then uses. Runs
@@ -176,6 +183,16 @@ pub(super) struct WorkloadArgs {
         default_value = "get-4x64,set-4x64,set-1x1"
     )]
     pub(super) workload: Vec<Workload>,
+}
+
+#[derive(Args)]
+pub(super) struct CaseArgs {
+    /// Run only the cases whose name contains this text.
+    #[arg(long, value_name = "TEXT")]
+    pub(super) case: Option<String>,
+    /// Measure only with fsync, and skip the minutes of warm-up. This understates the JVMs.
+    #[arg(long)]
+    pub(super) quick: bool,
 }
 
 #[derive(Args)]

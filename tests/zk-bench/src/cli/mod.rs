@@ -10,7 +10,7 @@ use clap::Parser as _;
 use serde_json::json;
 use testkit::jars::Jars;
 
-use self::arguments::{Cli, Command, CommonArgs};
+use self::arguments::{CaseArgs, Cli, Command, CommonArgs};
 use crate::error::{BenchError, BenchResult, Context};
 use crate::load::workload::{Span, Target, Workload};
 use crate::machine::awake::{self, IdleLoops};
@@ -20,6 +20,7 @@ use crate::report::Figures;
 use crate::server::{Fsync, Programs, ServerKind, current_exe, null};
 use crate::suites::Harness;
 use crate::suites::compare;
+use crate::suites::sdk::scenarios::{self, Group};
 use crate::suites::sdk::{caches, client, curator, heartbeats, recipes};
 
 /// Parses the command line and runs the subcommand.
@@ -55,17 +56,15 @@ pub(crate) fn run() -> BenchResult<()> {
             seconds,
             without_peers,
         } => client::run(&common.harness()?, seconds, !without_peers),
-        Command::Locks { span } => curator::run(&common.harness()?, curator::LOCKS, span.span()),
-        Command::Leader { span } => {
-            curator::run(&common.harness()?, curator::ELECTIONS, span.span())
-        }
-        Command::Queue => {
+        Command::Locks { cases, span } => common.recipes(scenarios::LOCKS, cases, span.span()),
+        Command::Leader { cases, span } => common.recipes(scenarios::ELECTIONS, cases, span.span()),
+        Command::Queue { cases } => {
             // Queue workloads run for a fixed number of items, not a fixed time.
             let span = Span {
                 warm_up: Duration::ZERO,
                 measure: Duration::ZERO,
             };
-            curator::run(&common.harness()?, curator::QUEUES, span)
+            common.recipes(scenarios::QUEUES, cases, span)
         }
         Command::Cache { nodes } => caches::run(&common.harness()?, nodes),
         Command::Heartbeats {
@@ -101,6 +100,18 @@ impl CommonArgs {
         };
         std::fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
         std::path::absolute(&dir).with_context(|| format!("resolve {}", dir.display()))
+    }
+
+    fn recipes(&self, groups: &[Group], cases: CaseArgs, span: Span) -> BenchResult<Figures> {
+        let mut harness = self.harness()?;
+        if cases.quick {
+            harness.fsync_modes = vec![Fsync::On];
+        }
+        let selection = curator::Selection {
+            case: cases.case.unwrap_or_default(),
+            skips_warm_up: cases.quick,
+        };
+        curator::run(&harness, groups, &selection, span)
     }
 
     fn publish(&self, docs: &Path, resume: bool) -> BenchResult<()> {

@@ -19,7 +19,7 @@ use crate::machine::awake::IdleLoops;
 use crate::machine::procfs;
 use crate::report::Figures;
 use crate::server::{Fsync, ServerKind};
-use crate::suites::sdk::{caches, client, curator};
+use crate::suites::sdk::{caches, client, curator, scenarios};
 use crate::suites::{Harness, compare};
 
 /// The results file, relative to the documentation directory.
@@ -53,10 +53,11 @@ fn measure_clients(harness: &Harness) -> BenchResult<Figures> {
 /// Runs all scenarios together, so that the JVMs of Apache ZooKeeper and Curator warm up only once.
 fn measure_recipes(harness: &Harness) -> BenchResult<Figures> {
     // The locks are last, because their overloads and cold keys leave the server with work to do.
-    let scenarios = [curator::QUEUES, curator::ELECTIONS, curator::LOCKS].concat();
+    let groups = [scenarios::QUEUES, scenarios::ELECTIONS, scenarios::LOCKS].concat();
     curator::run(
         &with_fsync(harness, &[ServerKind::Apache]),
-        &scenarios,
+        &groups,
+        &curator::Selection::default(),
         SPAN,
     )
 }

@@ -34,14 +34,17 @@ impl Harness {
         tempfile::tempdir_in(&self.dir).with_context(action)
     }
 
-    /// Returns the indices of `competitors` competitors for all rounds. The order is reversed after
-    /// each round, so that none of them always runs first.
+    /// Returns the indices of `competitors` competitors for all rounds.
     fn turns(&self, competitors: usize) -> impl Iterator<Item = usize> + use<> {
-        (0..self.rounds).flat_map(move |round| {
-            (0..competitors).map(move |turn| match round % 2 {
-                0 => turn,
-                _ => competitors - 1 - turn,
-            })
-        })
+        (0..self.rounds).flat_map(move |round| turns_in(round, competitors))
     }
+}
+
+/// Returns the indices of `competitors` competitors for one round. The order is reversed after each
+/// round, so that none of them always runs first.
+fn turns_in(round: usize, competitors: usize) -> impl Iterator<Item = usize> {
+    (0..competitors).map(move |turn| match round % 2 {
+        0 => turn,
+        _ => competitors - 1 - turn,
+    })
 }

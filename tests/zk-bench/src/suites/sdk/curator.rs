@@ -7,18 +7,18 @@
 use std::io::{BufRead as _, BufReader, Lines, Write as _};
 use std::path::Path;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use testkit::java;
 
-use self::Link::{Delayed, Loopback};
 use crate::error::{BenchError, BenchResult, Context};
 use crate::load::workload::Span;
 use crate::report::Figures;
 use crate::server::{Fsync, Programs, Server, ServerKind, current_exe, latency};
-use crate::suites::sdk::load::{Load, Recipe, StepDown};
-use crate::suites::{Harness, warm_up};
+use crate::suites::sdk::load::{Load, Recipe, connect, runtime};
+use crate::suites::sdk::scenarios::{Group, Link, Scenario};
+use crate::suites::{Harness, turns_in, warm_up};
 
 /// What the relay adds to each round trip, which is typical between availability zones.
 const ROUND_TRIP: Duration = Duration::from_millis(2);
@@ -27,60 +27,32 @@ const OVERLOAD_SPAN: Span = Span {
     warm_up: Duration::from_secs(3),
     measure: Duration::from_secs(1),
 };
+/// How long a round repeats a queue workload. One run is too short to give a stable rate, and a
+/// larger backlog would be unfair to Curator, which lists it after every change.
+const QUEUE_ROUND: Duration = Duration::from_secs(3);
+/// The minimum warm-up time of Curator for each scenario.
+const CURATOR_WARM_UP: Duration = Duration::from_secs(15);
 
-/// How the clients reach the server.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Link {
-    Loopback,
-    /// Through a relay that adds [`ROUND_TRIP`].
-    Delayed,
+/// How much of a suite to run.
+#[derive(Default)]
+pub(crate) struct Selection {
+    /// Text that a scenario's label must contain.
+    pub(crate) case: String,
+    pub(crate) skips_warm_up: bool,
 }
 
-/// A benchmark scenario: its label, the recipe to run, the number of contenders and their link.
-pub(crate) type Scenario = (&'static str, Recipe, usize, Link);
-
-/// The scenarios that the `locks` subcommand runs.
-#[rustfmt::skip]
-pub(crate) const LOCKS: &[Scenario] = &[
-    ("mutex, uncontended", Recipe::Mutex, 1, Loopback),
-    ("mutex, 8 contenders", Recipe::Mutex, 8, Loopback),
-    ("mutex, 32 contenders", Recipe::Mutex, 32, Loopback),
-    ("semaphore, 3 leases, 8 contenders", Recipe::Semaphore(3), 8, Loopback),
-    ("mutex, 8 contenders, 2 ms RTT", Recipe::Mutex, 8, Delayed),
-    ("mutex, 8 tasks of 1 session, 2 ms RTT", Recipe::Tasks(8), 1, Delayed),
-    ("semaphore, 50 leases, 10 clients, 2 ms RTT", Recipe::HeldSemaphore(50), 10, Delayed),
-    ("overload, 1 session, 2 ms RTT", Recipe::Overload(2000), 1, Delayed),
-    ("overload, 8 sessions, 2 ms RTT", Recipe::Overload(2000), 8, Delayed),
-    ("overload, 30 sessions, 2 ms RTT", Recipe::Overload(2000), 30, Delayed),
-    ("naive overload, 30 sessions, 2 ms RTT", Recipe::NaiveOverload(2000), 30, Delayed),
-    ("outer timeout, 1 session, 2 ms RTT", Recipe::OuterTimeout(200), 1, Delayed),
-    ("outer timeout, 30 sessions, 2 ms RTT", Recipe::OuterTimeout(200), 30, Delayed),
-    // This is last, because the server deletes the keys' containers during the next minutes.
-    ("cold keys, 2 ms RTT", Recipe::ColdKeys, 1, Delayed),
-];
-
-/// The scenarios that the `leader` subcommand runs.
-#[rustfmt::skip]
-pub(crate) const ELECTIONS: &[Scenario] = &[
-    ("leader closes, 2 latches", Recipe::Latch(StepDown::CloseLatch), 2, Loopback),
-    ("leader closes, 8 latches", Recipe::Latch(StepDown::CloseLatch), 8, Loopback),
-    ("leader dies, 2 latches", Recipe::Latch(StepDown::KillSession), 2, Loopback),
-    ("leader dies, 8 latches", Recipe::Latch(StepDown::KillSession), 8, Loopback),
-];
-
-/// The scenarios that the `queue` subcommand runs.
-#[rustfmt::skip]
-pub(crate) const QUEUES: &[Scenario] = &[
-    ("put, 1 producer", Recipe::Put(1000), 1, Loopback),
-    ("put, 8 producers", Recipe::Put(250), 8, Loopback),
-    ("take 500 items, 1 consumer", Recipe::Take(500), 1, Loopback),
-    ("take 500 items, 8 consumers", Recipe::Take(500), 8, Loopback),
-    ("take 500 items pipelined, 1 consumer", Recipe::TakePipelined(500), 1, Loopback),
-    ("take 500 items pipelined, 8 consumers", Recipe::TakePipelined(500), 8, Loopback),
-];
-
-/// Runs every scenario with both libraries on each server, in each fsync mode.
-pub(crate) fn run(harness: &Harness, scenarios: &[Scenario], span: Span) -> BenchResult<Figures> {
+/// Runs the selected scenarios with both libraries on each server, in each fsync mode.
+pub(crate) fn run(
+    harness: &Harness,
+    groups: &[Group],
+    selection: &Selection,
+    span: Span,
+) -> BenchResult<Figures> {
+    let is_selected = |(label, ..): &Scenario| label.contains(&selection.case);
+    if !groups.concat().iter().any(is_selected) {
+        let error = format!("no case contains `{}`", selection.case);
+        return Err(BenchError::Setup(error));
+    }
     let classes = harness.scratch()?;
     let mut clients = start_libraries(&harness.programs, classes.path())?;
     harness.programs.require(&harness.kinds)?;
@@ -93,8 +65,8 @@ pub(crate) fn run(harness: &Harness, scenarios: &[Scenario], span: Span) -> Benc
         let relay = latency::start_relay(server.target().addr, ROUND_TRIP)?;
         let load = |(_, recipe, contenders, link): Scenario, span| Load {
             server: match link {
-                Loopback => server.target().addr.to_string(),
-                Delayed => relay.to_string(),
+                Link::Loopback => server.target().addr.to_string(),
+                Link::Delayed => relay.to_string(),
             },
             path: format!("/zk-bench-{:016x}", fastrand::u64(..)),
             recipe,
@@ -102,12 +74,15 @@ pub(crate) fn run(harness: &Harness, scenarios: &[Scenario], span: Span) -> Benc
             span,
         };
         let warm_client = |process: &mut LoadProcess, scenario: Scenario, minimum| {
-            let name = process.name.clone();
+            // An overload runs the code of the mutex scenarios, and has no stable rate to wait for.
+            if selection.skips_warm_up || scenario.1.is_overload() {
+                return Ok(());
+            }
+            let name = &process.name;
             let label = format!("{name} on {}, {fsync}, {}", server.name, scenario.0);
             warm_up::until_stable(label, minimum, || {
-                let result = process.run(&load(scenario, warm_up::STEP))?;
-                let rate = result["rate"].as_f64();
-                rate.ok_or_else(|| BenchError::Setup(format!("{name} did not report a rate")))
+                let result = run_once(process, &load(scenario, warm_up::STEP))?;
+                process.field(&result, "rate")
             })
         };
         // Run the mutex workload first. Elections perform too few operations to warm up the JIT in
@@ -115,42 +90,76 @@ pub(crate) fn run(harness: &Harness, scenarios: &[Scenario], span: Span) -> Benc
         let [_, curator] = &mut clients;
         warm_client(
             curator,
-            ("mutex", Recipe::Mutex, 8, Loopback),
+            ("mutex", Recipe::Mutex, 8, Link::Loopback),
             2 * warm_up::JVM_MIN_DURATION,
         )?;
-        for &scenario in scenarios {
-            // Another scenario makes the JVMs recompile, so none runs between this and the rounds.
-            let [ours, curator] = &mut clients;
-            // An overload runs the code of the mutex scenarios, and has no stable rate to wait for.
-            let span = if scenario.1.is_overload() {
-                OVERLOAD_SPAN
-            } else {
+        for group in groups {
+            let scenarios: Vec<_> = group.iter().copied().filter(is_selected).collect();
+            // A new scenario makes the JVMs recompile, so all of them run before the first round.
+            for &scenario in &scenarios {
+                let [ours, curator] = &mut clients;
                 warm_client(ours, scenario, Duration::ZERO)?;
-                warm_client(curator, scenario, warm_up::JVM_MIN_DURATION / 3)?;
-                span
-            };
-            let case = match setups.len() {
-                1 => scenario.0.to_owned(),
-                _ => format!("{}, {fsync}, {}", server.name, scenario.0),
-            };
-            let libraries = match scenario.1 {
-                Recipe::OuterTimeout(_) => &mut clients[..1],
-                Recipe::NaiveOverload(_) => &mut clients[1..],
-                _ => &mut clients[..],
-            };
-            for index in harness.turns(libraries.len()) {
-                let result = libraries[index].run(&load(scenario, span))?;
-                add_result(
-                    &mut figures,
-                    &case,
-                    &libraries[index].name,
-                    scenario.1,
-                    &result,
-                );
+                warm_client(curator, scenario, CURATOR_WARM_UP)?;
+            }
+            for round in 0..harness.rounds {
+                for &scenario @ (label, recipe, ..) in &scenarios {
+                    let case = match setups.len() {
+                        1 => label.to_owned(),
+                        _ => format!("{}, {fsync}, {label}", server.name),
+                    };
+                    let span = if recipe.is_overload() {
+                        OVERLOAD_SPAN
+                    } else {
+                        span
+                    };
+                    let libraries = match recipe {
+                        Recipe::OuterTimeout(_) => &mut clients[..1],
+                        Recipe::NaiveOverload(_) => &mut clients[1..],
+                        _ => &mut clients[..],
+                    };
+                    for index in turns_in(round, libraries.len()) {
+                        let library = &mut libraries[index];
+                        let result = run_round(library, || load(scenario, span))?;
+                        add_result(&mut figures, &case, &library.name, recipe, &result);
+                    }
+                }
             }
         }
     }
     Ok(figures)
+}
+
+/// Runs a load once, or a queue's repeatedly for [`QUEUE_ROUND`].
+fn run_round(process: &mut LoadProcess, new_load: impl Fn() -> Load) -> BenchResult<Value> {
+    let load = new_load();
+    if !load.recipe.is_queue() {
+        return run_once(process, &load);
+    }
+    // All runs have the same number of items, so their times per item can be added up.
+    let (start, mut runs, mut seconds, mut cpu_seconds) = (Instant::now(), 0.0, 0.0, 0.0);
+    while start.elapsed() < QUEUE_ROUND {
+        let result = run_once(process, &new_load())?;
+        let rate = process.field(&result, "rate")?;
+        runs += 1.0;
+        seconds += 1.0 / rate;
+        cpu_seconds += process.field(&result, "cores")? / rate;
+    }
+    Ok(json!({ "rate": runs / seconds, "cores": cpu_seconds / seconds }))
+}
+
+/// Runs `load`, and deletes the items that it puts. They would prolong the server's snapshots,
+/// which disturb later measurements.
+fn run_once(process: &mut LoadProcess, load: &Load) -> BenchResult<Value> {
+    let result = process.run(load)?;
+    if let Recipe::Put(_) = load.recipe {
+        let deleted = runtime()?.block_on(async {
+            let client = connect(&load.server).await?;
+            client.delete(load.path.as_str()).with_children().await?;
+            client.close().await
+        });
+        deleted.map_err(|error| BenchError::Setup(format!("failed to delete a queue: {error}")))?;
+    }
+    Ok(result)
 }
 
 fn add_result(figures: &mut Figures, case: &str, library: &str, recipe: Recipe, result: &Value) {
@@ -221,6 +230,12 @@ impl LoadProcess {
         })?;
         serde_json::from_str(&line)
             .map_err(|_| BenchError::Validation(format!("the client process printed `{line}`")))
+    }
+
+    /// Returns a number from one of this process's results.
+    fn field(&self, result: &Value, key: &str) -> BenchResult<f64> {
+        let missing = || BenchError::Setup(format!("{} did not report `{key}`", self.name));
+        result[key].as_f64().ok_or_else(missing)
     }
 }
 

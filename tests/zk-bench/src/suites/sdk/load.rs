@@ -63,6 +63,10 @@ impl Recipe {
         )
     }
 
+    pub(super) fn is_queue(self) -> bool {
+        matches!(self, Self::Put(_) | Self::Take(_) | Self::TakePipelined(_))
+    }
+
     /// Returns how many contenders may hold the lock, a lease or leadership at the same time.
     pub(super) fn max_holders(self) -> u32 {
         match self {
