@@ -174,7 +174,8 @@ public final class CuratorLoad {
     private void call(Lock local, InterProcessMutex mutex) {
         long deadline = System.nanoTime() + TimeUnit.MILLISECONDS.toNanos(OVERLOAD_TIMEOUT_MS);
         try {
-            if (!local.tryLock(OVERLOAD_TIMEOUT_MS, TimeUnit.MILLISECONDS)) {
+            // A call that reached the mutex with no time left would only create and delete a node.
+            if (!local.tryLock(OVERLOAD_TIMEOUT_MS / 2, TimeUnit.MILLISECONDS)) {
                 return;
             }
             try {
