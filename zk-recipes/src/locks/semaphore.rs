@@ -55,8 +55,8 @@ use crate::guard::Guard;
 ///
 /// While more leases are free than clients wait, a call for one lease takes it in one round trip.
 /// Otherwise clients take turns, so that none starves. A timed call whose time runs out behind
-/// others makes a last attempt if enough leases are free. For several leases, that attempt waits up
-/// to a second for its turn.
+/// others makes a last attempt if enough leases are free. For several leases, or in a large burst,
+/// that attempt waits up to a second for its turn.
 ///
 /// Clones refer to the same semaphore instance. The semaphore handles ACLs and session loss in the
 /// same way as [`InterProcessMutex`](crate::InterProcessMutex). Leases are not reentrant, but a

@@ -11,7 +11,7 @@ use crate::line::Turn;
 use crate::session::{AttemptError, ConnectionMonitor, WaitTimeout};
 use crate::znode::owned_node::OwnedNode;
 
-/// How long the last attempt of a call for several leases waits for the internal mutex.
+/// How long a last attempt waits for the internal mutex, or for a burst of other attempts.
 const LAST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The result of waiting in the client's line and on the server.
@@ -86,7 +86,11 @@ impl Semaphore {
             return Ok(None);
         }
         if requested == 1 {
-            let Some(_attempt) = self.calls.start_last_attempt(usage.limit) else {
+            let Some(attempt) = self.calls.start_last_attempt(usage.limit) else {
+                return Ok(None);
+            };
+            let turn = tokio::time::timeout(LAST_ATTEMPT_TIMEOUT, attempt.wait_turn());
+            let Ok(_permit) = turn.await else {
                 return Ok(None);
             };
             return self.take_without_mutex().await;

@@ -3,12 +3,17 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
+use tokio::sync::{Semaphore, SemaphorePermit};
 use zk_client::Client;
 use zk_proto::ZPath;
 
 use super::usage::Usage;
 use crate::contender::order::LEASE_NAME;
 use crate::line::registry::{self, Registration};
+
+/// How many last attempts have requests in flight. Each lists all the leases, so with a large limit,
+/// a burst of them would hold up the client's connection.
+const MAX_CONCURRENT_ATTEMPTS: usize = 64;
 
 /// The state of a client's calls of one semaphore. The limit does not depend on it.
 #[derive(Debug)]
@@ -17,6 +22,8 @@ pub(super) struct Calls {
     saw_spare_lease: AtomicBool,
     /// The number of last attempts that are under way without the mutex.
     last_attempts: AtomicI64,
+    /// Has [`MAX_CONCURRENT_ATTEMPTS`] permits.
+    in_flight: Semaphore,
     _registration: Registration<Self>,
 }
 
@@ -30,6 +37,7 @@ impl Calls {
         registry::find_or_create(client, leases, LEASE_NAME, |registration| Self {
             saw_spare_lease: AtomicBool::new(false),
             last_attempts: AtomicI64::new(0),
+            in_flight: Semaphore::new(MAX_CONCURRENT_ATTEMPTS),
             _registration: registration,
         })
     }
@@ -53,6 +61,18 @@ impl Calls {
             .last_attempts
             .try_update(Ordering::Relaxed, Ordering::Relaxed, start);
         started.ok().map(|_| LastAttempt(self))
+    }
+}
+
+impl LastAttempt<'_> {
+    /// Waits until the attempt may send its requests.
+    ///
+    /// # Cancellation
+    ///
+    /// Cancel safe.
+    pub(super) async fn wait_turn(&self) -> SemaphorePermit<'_> {
+        let permit = self.0.in_flight.acquire().await;
+        permit.expect("the semaphore is never closed")
     }
 }
 

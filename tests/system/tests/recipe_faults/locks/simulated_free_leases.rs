@@ -13,6 +13,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use zk_client::{Client, OpCode};
+use zk_recipes::inspect::Contenders;
 use zk_recipes::locks::InterProcessSemaphoreV2;
 use zk_recipes::shared::SharedCount;
 use zk_recipes::{Error, Guard};
@@ -242,6 +243,20 @@ async fn last_attempts_of_a_client_create_no_more_nodes_than_the_limit() {
     }
 }
 
+/// Each attempt lists all the leases, so a large limit is not enough of a bound.
+#[tokio::test(start_paused = true)]
+async fn burst_of_last_attempts_is_spread_over_round_trips_for_at_most_a_second() {
+    const CALLS: u32 = 200;
+    for (round_trip, successes) in [(ROUND_TRIP, 200), (SECOND * 3 / 5, 1 + 2 * 64)] {
+        let (client, proxy) = connect(&simulated_server()).await;
+        let semaphore = semaphore(&client, CALLS);
+        ok(ok(semaphore.acquire()).await.release()).await;
+        proxy.latency(round_trip / 2);
+        let tries = (0..CALLS).map(|_| semaphore.acquire_timeout(Duration::ZERO));
+        assert_eq!(granted(join_all(tries).await).len(), successes);
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn call_that_loses_a_race_keeps_its_place_in_line() {
     let server = simulated_server();
@@ -334,13 +349,24 @@ async fn waiter_counts_newer_holders_against_a_lowered_limit() {
 
 /// A node beyond the limit may belong to a call that has lost a race, and is about to delete it.
 #[tokio::test(start_paused = true)]
-async fn participants_include_holder_of_internal_mutex_beside_a_surplus_node() {
+async fn waiter_is_listed_once_beside_a_surplus_node() {
     let server = simulated_server();
     let ((client, _), (other, _)) = (connect(&server).await, connect(&server).await);
     let semaphore = semaphore(&client, 1);
     let _lease = ok(semaphore.acquire()).await;
-    create_contender(&client, &format!("{LEASES}/lease-")).await;
+    let surplus = create_contender(&client, &format!("{LEASES}/lease-")).await;
     let waiter = create_contender(&other, &format!("{PATH}/locks/lock-")).await;
     let participants = ok(semaphore.participants()).await;
     assert_eq!(participants.last().unwrap().path, waiter);
+
+    // The waiter's lease node need not be the newest.
+    ok(client.delete(surplus)).await;
+    let pending = create_contender(&other, &format!("{LEASES}/lease-")).await;
+    create_contender(&client, &format!("{LEASES}/lease-")).await;
+    let (_, participants) = ok(Contenders::read(&client, PATH))
+        .await
+        .by_recipe
+        .remove(0);
+    let waiters = participants.into_iter().filter(|one| !one.is_holder());
+    assert_eq!(Vec::from_iter(waiters.map(|one| one.path)), [pending]);
 }
