@@ -11,8 +11,8 @@ use super::usage::Usage;
 use crate::contender::order::LEASE_NAME;
 use crate::line::registry::{self, Registration};
 
-/// How many last attempts have requests in flight. Each lists all the leases, so with a large limit,
-/// a burst of them would hold up the client's connection.
+/// How many last attempts have requests in flight. Each lists all the leases, so with a large
+/// limit, a burst of them would hold up the client's connection.
 const MAX_CONCURRENT_ATTEMPTS: usize = 64;
 
 /// The state of a client's calls of one semaphore. The limit does not depend on it.

@@ -98,7 +98,7 @@ impl Semaphore {
             },
             conflicts: conflicts.cloned().collect(),
             waiters: match results.get(locks) {
-                // The limit does not depend on this count. A call that has to queue reports the ACL.
+                // The limit does not depend on this count. A call that queues reports the ACL.
                 Err(error) if error.is_no_node() || is_unreadable(&error) => 0,
                 locks => locks?.stat.num_children.cast_unsigned(),
             },

@@ -1,10 +1,10 @@
 //! Lease acquisition, shared by all semaphore types.
 //!
 //! As in Curator, a semaphore's path has two children, `locks` and `leases`, and each lease is a
-//! node under `leases`. If more leases are free than clients wait, a call just takes one. Otherwise,
-//! or to take several, it first acquires the internal mutex under `locks`. As a result, only the
-//! mutex holder waits for a lease to be returned, while all other clients wait for the mutex. A
-//! client's other tasks wait in that mutex's [line](crate::line).
+//! node under `leases`. If more leases are free than clients wait, a call just takes one.
+//! Otherwise, or to take several, it first acquires the internal mutex under `locks`. As a result,
+//! only the mutex holder waits for a lease to be returned, while all other clients wait for the
+//! mutex. A client's other tasks wait in that mutex's [line](crate::line).
 //!
 //! | Module | Responsibility | Pure |
 //! |---|---|---|
@@ -18,8 +18,8 @@
 //! * A lease is granted only if its node and all older lease nodes are within the limit. This alone
 //!   enforces the limit, because the newest holder has counted all the others. The mutex provides
 //!   fairness and prevents deadlocks.
-//! * Only the mutex holder waits with a lease node, or watches the list of leases. Newer nodes count
-//!   that one, so they cannot take the lease that it waits for.
+//! * Only the mutex holder waits with a lease node, or watches the list of leases. Newer nodes
+//!   count that one, so they cannot take the lease that it waits for.
 //! * Without the mutex, a call creates a node only if the last listing showed a free lease. A
 //!   waiter also counts newer nodes, so a stream of hopeless attempts would keep it waiting.
 

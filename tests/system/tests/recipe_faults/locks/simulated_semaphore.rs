@@ -85,7 +85,7 @@ async fn acquire_fails_with_no_auth_if_it_needs_an_unreadable_node() {
     }
 }
 
-/// The lease is free when the call checks, but another client takes it before the create is retried.
+/// The lease is free when the call checks, but is taken before its create is retried.
 #[tokio::test(start_paused = true)]
 async fn limit_holds_if_create_of_lease_is_retried() {
     for is_queued in [false, true] {
