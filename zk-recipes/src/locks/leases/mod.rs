@@ -19,7 +19,7 @@
 //!   enforces the limit, because the newest holder has counted all the others. The mutex provides
 //!   fairness and prevents deadlocks.
 //! * Only the mutex holder waits with a lease node, or watches the list of leases. Newer nodes
-//!   count that one, so they cannot take the lease that it waits for.
+//!   count its node, so they cannot take the lease that it waits for.
 //! * Without the mutex, a call creates a node only if the last listing showed a free lease. A
 //!   waiter also counts newer nodes, so a stream of hopeless attempts would keep it waiting.
 
