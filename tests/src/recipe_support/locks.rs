@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future;
 use testkit::cancel::drop_after;
 use testkit::proxy::{Direction, Proxy};
 use testkit::sync::Mutex;
@@ -110,7 +111,8 @@ pub async fn spawn_stalled_at_create(
 ) -> JoinHandle<Result<Held, Error>> {
     let stall = async { proxy.stall(Direction::ToClient, true) };
     let stall = with_timeout(proxy.before_request(OpCode::CREATE2, nth, stall));
-    tokio::join!(biased; stall, async { spawn_hold(recipe) }).1
+    // The stall must be set up before the task can run.
+    tokio::join!(biased; stall, future::lazy(|_| spawn_hold(recipe))).1
 }
 
 /// Spawns a task that acquires the mutex, and waits until the task is queued and watching.

@@ -267,7 +267,7 @@ fn contenders_from_both_libraries_acquire_in_arrival_order() {
             let mut arriving =
                 VecDeque::from(connect_contenders(curator, &target, target.addr(), lineup).await);
             let mut last_token = 0;
-            for _ in 0..TURNS {
+            for turn in 0..TURNS {
                 // Queue the contenders one at a time so that the arrival order is deterministic.
                 for contender in arriving.drain(..) {
                     let acquiring = tokio::spawn({
@@ -288,14 +288,17 @@ fn contenders_from_both_libraries_acquire_in_arrival_order() {
                     checker.enter(&next.name, next.recipe).await.unwrap();
                     // Skip multi-locks. They have several nodes, and the two libraries take the
                     // fencing token from different nodes.
-                    if next.recipe != Recipe::MultiLock {
+                    let has_one_node = next.recipe != Recipe::MultiLock;
+                    // At first, a lease is free for both, so ours need not queue behind Curator.
+                    let may_overtake = turn == 0 && matches!(next.recipe, Recipe::Semaphore(_));
+                    if has_one_node && !may_overtake {
                         assert!(
                             held.token > last_token,
                             "{}: fencing token did not increase",
                             next.name
                         );
                     }
-                    last_token = held.token;
+                    last_token = last_token.max(held.token);
                     holding.push_back((next, held));
                 }
                 for (waiter, acquiring) in &waiting {
