@@ -24,7 +24,7 @@ use zk_client::{Client, OpCode};
 use zk_recipes::Guard;
 use zk_recipes::error::LockError;
 use zk_recipes::guard::LossReason;
-use zk_recipes::inspect::Participant;
+use zk_recipes::inspect::{Contenders, Participant};
 use zk_recipes::locks::{InterProcessSemaphoreMutex, InterProcessSemaphoreV2};
 use zk_recipes::shared::SharedCount;
 
@@ -61,6 +61,19 @@ async fn node_layout_matches_curator() {
     assert_eq!(count_nodes(&fixture, &client, "locks").await, 0);
     lease.release().await.unwrap();
     wait_clean(&fixture, &client).await;
+}
+
+/// No call has queued, so the semaphore has no `locks` node to be recognized by.
+#[tokio::test]
+async fn free_semaphore_has_no_foreign_children() {
+    let (fixture, client) = setup("semaphore-free").await;
+    ok(ok(semaphore(&fixture, &client, 2).acquire())
+        .await
+        .release())
+    .await;
+    let contenders = ok(Contenders::read(&client, &fixture.path)).await;
+    assert!(contenders.by_recipe.is_empty());
+    assert_eq!(contenders.foreign_children, [""; 0]);
 }
 
 #[tokio::test]
