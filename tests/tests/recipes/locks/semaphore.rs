@@ -67,10 +67,8 @@ async fn node_layout_matches_curator() {
 #[tokio::test]
 async fn free_semaphore_has_no_foreign_children() {
     let (fixture, client) = setup("semaphore-free").await;
-    ok(ok(semaphore(&fixture, &client, 2).acquire())
-        .await
-        .release())
-    .await;
+    let lease = ok(semaphore(&fixture, &client, 2).acquire()).await;
+    lease.release().await.unwrap();
     let contenders = ok(Contenders::read(&client, &fixture.path)).await;
     assert!(contenders.by_recipe.is_empty());
     assert_eq!(contenders.foreign_children, [""; 0]);
