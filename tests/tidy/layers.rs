@@ -61,6 +61,7 @@ const RECIPE_LAYERS: &[&str] = &[
     "guard::supervisor",
     "guard::work",
     "guard::reentrancy",
+    "guard::notice",
     "guard::ownership",
     "guard::share",
     "guard::level",

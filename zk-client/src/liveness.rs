@@ -53,6 +53,8 @@ pub(crate) struct Liveness {
     runtime_shut_down: AtomicBool,
     /// The negotiated session timeout, or the requested one before the first handshake.
     timeout_ms: AtomicU64,
+    /// See [`safety_timeout`](crate::__private::ClientExt::safety_timeout).
+    safety_timeout_ms: AtomicU64,
     /// The time by which the session task is next expected to wake up.
     next_wake_ms: AtomicU64,
     /// The duration of the session task's last stall, or 0 if no stall has put the session at risk
@@ -77,6 +79,7 @@ impl Liveness {
             close_confirmed: AtomicBool::new(false),
             runtime_shut_down: AtomicBool::new(false),
             timeout_ms: AtomicU64::new(0),
+            safety_timeout_ms: AtomicU64::new(0),
             next_wake_ms: AtomicU64::new(0),
             stall_ms: AtomicU64::new(0),
             commits: Mutex::default(),
@@ -150,6 +153,14 @@ impl Liveness {
 
     pub(crate) fn timeout(&self) -> Duration {
         Duration::from_millis(self.timeout_ms.load(Ordering::Acquire))
+    }
+
+    pub(crate) fn set_safety_timeout(&self, timeout_ms: u64) {
+        self.safety_timeout_ms.store(timeout_ms, Ordering::Release);
+    }
+
+    pub(crate) fn safety_timeout(&self) -> Duration {
+        Duration::from_millis(self.safety_timeout_ms.load(Ordering::Acquire))
     }
 
     pub(crate) fn is_close_confirmed(&self) -> bool {

@@ -10,12 +10,14 @@ use std::time::{Duration, Instant};
 
 use testkit::options::Options;
 use testkit::proxy::Proxy;
-use testkit::wait::wait_until;
+use testkit::wait::{WAIT_TIMEOUT, wait_until};
 use tests::recipe_fixture::{LONG_SESSION, SHORT_SESSION};
 use tests::server::{Connect as _, TestServer};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::{coop, spawn_blocking};
+use zk_client::__private::ClientExt as _;
 use zk_client::Outcome;
+use zk_client::blocking::RecvError;
 use zk_recipes::blocking::{Client, InterProcessMutex, LeaderLatch};
 use zk_recipes::error::{ErrorKind, LockError};
 use zk_recipes::guard::LockState;
@@ -273,6 +275,49 @@ fn step_that_can_never_be_safe_has_its_own_error() {
     let almost = timeout - Duration::from_nanos(1);
     assert!(guard.ensure_safe_for(almost).unwrap_err().is_in_doubt());
     guard.release().unwrap();
+}
+
+#[test]
+fn notice_comes_before_the_deadline_and_leaves_the_lock_held() {
+    let (server, host) = start();
+    let (client, proxy) = connect_proxied(&server, &host);
+    let guard = new_mutex(&client).acquire().unwrap();
+    let margin = client.as_async().session_timeout() / 4;
+    let error = guard
+        .expiring(margin + Duration::from_nanos(1))
+        .unwrap_err();
+    assert_matches!(
+        error.kind(),
+        ErrorKind::Lock(LockError::MarginTooLong { .. })
+    );
+
+    let mut notice = guard.expiring(margin).unwrap();
+    assert_eq!(
+        notice.recv_timeout(Duration::ZERO),
+        Err(RecvError::TimedOut)
+    );
+    proxy.blackhole(true);
+    let almost_due = guard.safe_for() - margin - Duration::from_millis(100);
+    client.as_async().simulate_suspend(almost_due);
+    assert_eq!(notice.recv_timeout(WAIT_TIMEOUT), Ok(()));
+    assert!(guard.safe_for() <= margin && !guard.state().is_final());
+    assert_eq!(notice.recv(), Err(RecvError::Ended));
+    proxy.heal();
+}
+
+#[test]
+fn release_wakes_a_thread_that_waits_for_the_notice() {
+    let (_server, client) = start();
+    let guard = new_mutex(&client).acquire().unwrap();
+    let mut notice = guard.expiring(Duration::ZERO).unwrap();
+    assert_eq!(
+        notice.recv_timeout(Duration::ZERO),
+        Err(RecvError::TimedOut)
+    );
+    let waiter = thread::spawn(move || notice.recv());
+    guard.release().unwrap();
+    wait_until("the notice", || waiter.is_finished());
+    assert_eq!(waiter.join().unwrap(), Ok(()));
 }
 
 #[test]

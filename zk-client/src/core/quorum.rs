@@ -215,6 +215,15 @@ impl<S: ReplyTo> SessionCore<S> {
         matches!(self.phase, Phase::Connected { probing: None, .. })
     }
 
+    /// Returns the timeout from which the safety deadline is computed.
+    pub(crate) fn safety_timeout_ms(&self) -> u64 {
+        if self.config.quorum_heartbeat {
+            self.evidence.timeout_ms
+        } else {
+            self.timeout_ms()
+        }
+    }
+
     pub(crate) fn is_holding(&self) -> bool {
         self.holding
     }

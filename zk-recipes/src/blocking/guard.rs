@@ -4,6 +4,7 @@ use std::marker::PhantomData;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::stream;
 use zk_client::blocking::{Client, Multi, Receiver};
 use zk_client::{CloseGuard, Outcome, SessionState};
 use zk_proto::{ZPath, ZPathBuf};
@@ -27,6 +28,7 @@ use crate::guard::{FencingToken, GuardWatcher, LockState};
 /// interrupts your thread when that happens**. Protect the work in one of these ways:
 ///
 /// * Split it into short steps, and call [`ensure_safe_for`](Self::ensure_safe_for) before each.
+/// * If it runs outside the process, stop it at the notice from [`expiring`](Self::expiring).
 /// * Record the [`FencingToken`] in the resource before the first read, and check it on every
 ///   write. Only this protects against a pause of the process between a check and its step.
 /// * Write to ZooKeeper through [`fenced_multi`](Self::fenced_multi).
@@ -201,6 +203,45 @@ impl Guard {
                 _ => error.with_hint(SHORTER_STEP_HINT),
             }
         }))
+    }
+
+    /// Returns a receiver that yields once the safety deadline is at most `margin` away, or the
+    /// guard is lost or released, and then ends. See the async [`expiring`](crate::Guard::expiring).
+    ///
+    /// Any thread can wait on the receiver, which does not keep the lock. It checks the deadline
+    /// only during a wait, so add the longest pause between two waits to `margin`.
+    ///
+    /// ```
+    /// # let server = zk_server_lite::ZkServer::start_blocking()?;
+    /// # let client = zk_recipes::blocking::Client::connect(server.connect_string())?;
+    /// # let mutex = zk_recipes::blocking::InterProcessMutex::new(&client, "/locks/primary")?;
+    /// # fn start_database() {}
+    /// # fn is_shutting_down() -> bool { true }
+    /// # fn stop_database() {}
+    /// use std::time::Duration;
+    /// use zk_recipes::zk_client::blocking::RecvError;
+    ///
+    /// let guard = mutex.acquire()?;
+    /// let mut notice = guard.expiring(Duration::from_secs(2))?;
+    /// start_database();
+    /// while notice.recv_timeout(Duration::from_millis(100)) == Err(RecvError::TimedOut) {
+    ///     if is_shutting_down() {
+    ///         break;
+    ///     }
+    /// }
+    /// stop_database();
+    /// guard.release()?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`MarginTooLong`](LockError::MarginTooLong) if `margin` exceeds a quarter of the negotiated
+    /// session timeout.
+    pub fn expiring(&self, margin: Duration) -> Result<Receiver<()>, Error> {
+        self.held.guard.check_margin(margin)?;
+        let notice = self.watcher().expiring(margin);
+        Ok(self.client().receiver(stream::once(notice)))
     }
 
     /// Checks with the server that the holder's node exists and belongs to this session.

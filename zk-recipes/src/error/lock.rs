@@ -61,4 +61,18 @@ pub enum LockError {
         /// The timeout that the server has granted, which may be lower than the requested one.
         session_timeout: Duration,
     },
+    /// The margin for [`Guard::expiring`](crate::Guard::expiring) exceeds a quarter of the session
+    /// timeout, so the notice could come on a healthy connection. The guard is not affected.
+    #[error(
+        "a margin of {margin:?} exceeds a quarter of the negotiated session timeout of \
+         {session_timeout:?}, so it could stop the work on a healthy connection; shorten it, or \
+         raise maxSessionTimeout on the servers and start a client with a longer timeout"
+    )]
+    #[non_exhaustive]
+    MarginTooLong {
+        /// The requested margin.
+        margin: Duration,
+        /// The shortest timeout that a server has granted to any of the guard's sessions.
+        session_timeout: Duration,
+    },
 }

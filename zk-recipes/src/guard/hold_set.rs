@@ -72,6 +72,15 @@ impl HoldSet {
         holds.min().unwrap_or_default()
     }
 
+    /// Waits until [`safe_for`](Self::safe_for) is at most `margin`. Each poll checks the clock.
+    pub(crate) async fn expiring(self, margin: Duration) {
+        self.wait_until(|| match self.safe_for().saturating_sub(margin) {
+            Duration::ZERO => Check::Met(()),
+            remaining => Check::RetryAfter(remaining),
+        })
+        .await;
+    }
+
     /// Waits until the stop condition `when` is met. Each poll checks the clock.
     pub(crate) async fn stopped(self, when: StopWhen) -> StopReason {
         self.wait_until(|| match self.time_until_stop(when) {

@@ -19,6 +19,7 @@
 // | `level` | Making nested acquisitions exclude each other |
 // | `share` | Sharing a node between guards |
 // | `ownership` | `Guard` |
+// | `notice` | Advance notice of the safety deadline |
 // | `reentrancy` | The guards that the caller is nested in |
 // | `work` | Giving up a guard whose work was canceled or has panicked |
 // | `supervisor`, `run` | Running the user's work |
@@ -31,6 +32,7 @@ pub(crate) mod hold_task;
 mod hold_watcher;
 pub(crate) mod level;
 pub(crate) mod location;
+mod notice;
 mod ownership;
 pub(crate) mod reentrancy;
 pub(crate) mod revocations;

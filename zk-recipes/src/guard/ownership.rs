@@ -65,6 +65,8 @@ use crate::znode::ANY_VERSION;
 /// * [`spawn`](Self::spawn) does the same on a new task.
 /// * [`spawn_blocking`](Self::spawn_blocking) runs code that cannot be canceled, and keeps the lock
 ///   until it returns. Such code checks [`safe_for`](Self::safe_for) before each step.
+/// * [`expiring`](Self::expiring) gives notice to stop something outside the process, such as a
+///   database or a child process.
 /// * [`lost`](Self::lost) completes once the lock is known to be lost. By then, another client may
 ///   already have acquired the lock.
 /// * [`fencing_token`](Self::fencing_token) lets the protected resource reject requests from a

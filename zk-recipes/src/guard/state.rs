@@ -34,8 +34,8 @@ pub enum LockState {
     /// * The client has reconnected but has not yet verified the node.
     /// * The client failed to read the node, for example because its ACL was changed.
     ///
-    /// No other client can take over until the server expires the session, but this client cannot
-    /// know when that happens. Stop any work that requires mutual exclusion.
+    /// Work can continue until the [safety deadline](crate::Guard::safe_for), because the session
+    /// cannot expire before then. [`run`](crate::Guard::run) cancels its work at that deadline.
     Suspended,
     /// The lock, lease or leadership was lost before the owner released it. This state is final.
     Lost(LossReason),

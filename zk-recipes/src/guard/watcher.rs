@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use zk_client::{Client, Multi, Outcome};
 use zk_proto::{SessionId, ZPath, ZPathBuf};
 
@@ -98,6 +99,11 @@ impl GuardWatcher {
     /// Implements `Guard::safe_for`. Only a value that keeps the node alive may expose this.
     pub(crate) fn safe_for(&self) -> Duration {
         self.hold_set.safe_for()
+    }
+
+    /// Implements `Guard::expiring`, for any `margin`.
+    pub(crate) fn expiring(&self, margin: Duration) -> BoxFuture<'static, ()> {
+        Box::pin(self.hold_set.clone().expiring(margin))
     }
 
     /// Returns a client that is bound to the holder's session.

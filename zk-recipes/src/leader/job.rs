@@ -13,9 +13,8 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
-use zk_client::__private::ClientExt as _;
 use zk_client::{Client, Multi, Outcome};
 
 use super::active_term::ActiveTerm;
@@ -105,10 +104,11 @@ impl LeaderTerm {
 
     /// Returns a guard that holds leadership until it is dropped, or `None` if the term has ended.
     ///
-    /// Use it to call [`safe_for`](Guard::safe_for), or to protect work on a thread of your own.
-    /// Such a thread also needs [`Client::defer_close`](zk_client::Client::defer_close).
-    /// When the term ends, the guard reports [`Resigned`](LossReason::Resigned). Its
-    /// [`release`](Guard::release) interrupts the term.
+    /// Use it to call [`safe_for`](Guard::safe_for) or [`expiring`](Guard::expiring), or to protect
+    /// work on a thread of your own. Such a thread also needs
+    /// [`Client::defer_close`](zk_client::Client::defer_close). When the term ends, the guard
+    /// reports [`Resigned`](LossReason::Resigned). Its [`release`](Guard::release) interrupts the
+    /// term.
     ///
     /// No successor is elected while the guard exists, so do not return it in the job's result or
     /// error. If it still exists five seconds after the term has ended, a warning is logged.
@@ -378,15 +378,7 @@ async fn signal_job(
 
 /// Completes when the term's safety deadline is at most `warning` away.
 async fn deadline_within(client: &Client, term: &GuardWatcher, warning: Duration) {
-    let mut jumps = client.deadline_jumps();
-    loop {
-        let remaining = term.safe_for().saturating_sub(warning);
-        if remaining.is_zero() {
-            break;
-        }
-        // Sleep until the warning is due or the deadline jumps, and then check again.
-        let _ = timeout(remaining, jumps.changed()).await;
-    }
+    term.expiring(warning).await;
     if term.state().is_final() || is_closing(client) {
         // The term is lost, not close to its deadline. Let the runner report the reason.
         std::future::pending().await

@@ -491,6 +491,9 @@ fn table() -> Vec<Case> {
         "guard/run": held c, r = InterProcessMutex::new(c, PATH)?.acquire().await? => r {
             run(endless()) => Returns, run_until(StopWhen::Lost, endless()) => Returns,
         }
+        "guard/notice": held c, r = InterProcessMutex::new(c, PATH)?.acquire().await? => r {
+            expiring(SECOND) => Returns,
+        }
         "guard/ownership": held c, r = InterProcessMutex::new(c, PATH)?.acquire().await? => r {
             lost() => Returns, verify() => Read, release() => Shutdown,
         }

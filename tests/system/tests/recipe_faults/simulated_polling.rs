@@ -202,6 +202,7 @@ fn table() -> Vec<(&'static str, Row)> {
             (r.next()) => Some(Ok(TransactionTask::Vote(_))),
 
         "lost": { let r = doomed_guard(c).await?; } (r.lost()) => zk_recipes::guard::LossReason::NodeDeleted,
+        "expiring": { let r = doomed_guard(c).await?; } (r.expiring(Duration::ZERO)) => Ok(()),
         "lock states": { let g = doomed_guard(c).await?; let mut r = g.state_changes(); } (r.wait_for(|it| it.is_final())) => Some(_),
         "revocations": { let g = doomed_guard(c).await?; let mut r = g.revocations(); Revoker::attempt_revoke(c, g.path()).await?; }
             (r.next()) => Some(()),
