@@ -49,6 +49,7 @@ use std::time::Duration;
 
 use clap::Args;
 use tokio::sync::watch;
+use zk_client::__private::ClientExt as _;
 use zk_client::Client;
 use zk_recipes::Guard;
 use zk_recipes::guard::{LockState, LossReason};
@@ -211,15 +212,8 @@ where
     let token = guard.fencing_token();
     let announcement = view::Acquired { path, token };
     let held = GuardHold::new(guard, paths);
-    let outcome = run_while_held(
-        client.session_timeout(),
-        held,
-        command,
-        &mut signals,
-        output,
-        &announcement,
-    )
-    .await?;
+    let outcome =
+        run_while_held(client, held, command, &mut signals, output, &announcement).await?;
     outcome.into_exit_status(path)
 }
 
@@ -317,7 +311,7 @@ impl HoldOutcome {
 ///
 /// See the [module documentation](self) for details.
 pub(crate) async fn run_while_held(
-    session_timeout: Duration,
+    client: &Client,
     held: impl Held,
     command: &[OsString],
     signals: &mut Signals,
@@ -328,7 +322,7 @@ pub(crate) async fn run_while_held(
         if !output.quiet {
             output.print(announcement)?;
         }
-        return supervise(session_timeout, held, Work::Stdin(stdin_eof()?), signals).await;
+        return supervise(client, held, Work::Stdin(stdin_eof()?), signals).await;
     }
     output.print_status(announcement).await;
     let tokens = held.tokens();
@@ -348,13 +342,7 @@ pub(crate) async fn run_while_held(
         ));
     }
     let group = ProcessGroup::spawn(command, &env)?;
-    supervise(
-        session_timeout,
-        held,
-        Work::Command(Box::new(group)),
-        signals,
-    )
-    .await
+    supervise(client, held, Work::Command(Box::new(group)), signals).await
 }
 
 /// The work that runs while the resource is held. The resource is released when the work finishes.
@@ -396,12 +384,13 @@ impl Work {
 /// Supervises `work` until it finishes, then releases `held`. Stops the work early if the resource
 /// is lost or about to be lost.
 async fn supervise(
-    session_timeout: Duration,
+    client: &Client,
     mut held: impl Held,
     mut work: Work,
     signals: &mut Signals,
 ) -> Result<HoldOutcome, Failure> {
-    let mut tracker = phase::PhaseTracker::new(session_timeout);
+    let mut tracker = phase::PhaseTracker::new(client.session_timeout());
+    let mut deadline_jumps = client.deadline_jumps();
     let (status, phase) = loop {
         let (phase, action, recheck_in) = tracker.update_from(&held);
         if let Some(action) = action {
@@ -415,6 +404,8 @@ async fn supervise(
                 Work::Stdin(_) => break (0, phase),
             },
             () = held.changed() => {}
+            // The timer does not count the time that the machine was suspended.
+            Ok(()) = deadline_jumps.changed() => {}
             () = async {
                 match recheck_in {
                     Some(recheck_in) => tokio::time::sleep(recheck_in).await,
@@ -484,5 +475,35 @@ fn stdin_eof() -> Result<watch::Receiver<()>, Failure> {
         Err(error) => Err(Failure::new(format!(
             "failed to spawn a thread to read standard input: {error}; check the process limit"
         ))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ::tests::recipe_support::{TICK, ok, simulate};
+    use tokio::time::sleep;
+    use zk_recipes::InterProcessMutex;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn work_stops_before_the_deadline_after_the_machine_resumes() {
+        let second = Duration::from_secs(1);
+        let (_server, proxy, client) = simulate(TICK, 30 * second).await;
+        let guard = ok(InterProcessMutex::new(&client, "/lock").unwrap().acquire()).await;
+        let (_stdin, eof) = watch::channel(());
+        let mut signals = Signals::none();
+        let held = GuardHold::new(guard, &["/lock"]);
+        // The guard is already suspended, so the resume changes no state.
+        let outage = async {
+            proxy.refuse(true);
+            proxy.disconnect_all();
+            sleep(second).await;
+            client.simulate_suspend(20 * second);
+        };
+        let hold = supervise(&client, held, Work::Stdin(eof), &mut signals);
+        let (outcome, ()) = tokio::join!(hold, outage);
+        std::assert_matches!(outcome, Ok(HoldOutcome::Lost { reason: None, .. }));
+        assert!(client.safe_for() > 4 * second, "{:?}", client.safe_for());
     }
 }

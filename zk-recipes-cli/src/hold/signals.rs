@@ -49,6 +49,15 @@ impl Signals {
         })
     }
 
+    /// Returns a set without handlers, which would outlast a test.
+    #[cfg(test)]
+    pub(super) fn none() -> Self {
+        Self {
+            handled: Vec::new(),
+            shutdown_signal: None,
+        }
+    }
+
     /// Returns the most recent shutdown signal received, even if it was forwarded to the command.
     pub(crate) fn shutdown_signal(&self) -> Option<Signal> {
         self.shutdown_signal

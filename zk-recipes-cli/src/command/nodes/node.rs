@@ -270,15 +270,8 @@ impl Create {
         let tokens = vec![(path.to_owned(), token)];
         let node = SessionHold::new(client, created.stat.ephemeral_owner, tokens).await;
         let mut signals = Signals::install(&self.command)?;
-        let outcome = run_while_held(
-            client.session_timeout(),
-            node,
-            &self.command,
-            &mut signals,
-            output,
-            &view,
-        )
-        .await?;
+        let outcome =
+            run_while_held(client, node, &self.command, &mut signals, output, &view).await?;
         outcome.into_exit_status(path)
     }
 }

@@ -67,7 +67,7 @@ impl DoubleBarrier {
         // If the session that entered the barrier has already expired, `leave` reports the loss.
         let member = SessionHold::new(client, client.session_id(), Vec::new()).await;
         match run_while_held(
-            client.session_timeout(),
+            client,
             member,
             self.hold.child_command(),
             &mut signals,

@@ -194,7 +194,7 @@ async fn run_term(
     output: &mut Output,
 ) -> Result<HoldOutcome, Failure> {
     let outcome = run_while_held(
-        client.session_timeout(),
+        client,
         term,
         hold.child_command(),
         signals,

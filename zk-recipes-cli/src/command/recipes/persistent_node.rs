@@ -165,8 +165,7 @@ pub(super) async fn supervise_node(
         zxid: Some(since),
     };
     let outcome = tokio::select! {
-        // Pass a zero session timeout. The value has no effect, because `held` has no deadline.
-        outcome = run_while_held(Duration::ZERO, held, command, signals, output, &announcement) => outcome?,
+        outcome = run_while_held(client, held, command, signals, output, &announcement) => outcome?,
         never = report_changes => never,
     };
     outcome.into_exit_status(path)
