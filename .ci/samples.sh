@@ -71,6 +71,9 @@ step_samples() {
         cp "examples/src/bin/$name.rs" "$scratch/sample/src/main.rs"
         "${cargo[@]}" run
     done
+    paste_manifest "$(sed -n 's|^//! ||p' examples/src/bin/supervisor/main.rs)"
+    cp examples/src/bin/supervisor/*.rs "$scratch/sample/src"
+    "${cargo[@]}" check
     rm -rf "$scratch"
 }
 

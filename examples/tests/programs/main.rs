@@ -3,6 +3,7 @@
 //! By default, each example starts an embedded server. If `ZK_TEST_SERVER` selects a different
 //! server, its address is passed to the example with `--connect`.
 
+mod eligibility;
 mod follow;
 mod getting_started;
 mod leader_latch;
@@ -12,6 +13,8 @@ mod own_layout;
 mod rejected_login;
 #[cfg(unix)]
 mod service;
+#[cfg(unix)]
+mod supervisor;
 mod test_your_service;
 mod watchdog;
 #[cfg(unix)]

@@ -1,0 +1,43 @@
+//! Runs a child process only while this replica leads. Start one supervisor per machine:
+//!
+//! ```sh
+//! ZK_SERVERS=zk1:2181 supervisor --id db-1 -- COMMAND [ARGUMENTS]
+//! ```
+//!
+//! A process does not stop when a future is dropped, so the supervisor stops it, and gives up
+//! leadership only after it has exited. `supervisor.rs` has those rules. Put your own logic in
+//! `program.rs`, and adapt `child.rs` if the child does not stop on SIGTERM.
+//!
+//! The command must stay in the foreground, and its descendants in its process group. It receives
+//! the term's fencing token in `ZK_FENCING_TOKEN`.
+//!
+//! Two children can still overlap if a supervisor is killed or paused, or if its node is deleted.
+//! That takes systemd, a watchdog or the fencing token. See "Guarding something outside the
+//! process" in `docs/sessions.md`.
+//!
+//! To use this directory as your `src`, add these dependencies:
+//!
+//! ```toml
+//! [dependencies]
+//! clap = { version = "4", features = ["derive"] }
+//! nix = { version = "0.31", features = ["signal"] }
+//! tokio = { version = "1", features = ["full"] }
+//! tracing = "0.1"
+//! tracing-subscriber = "0.3"
+//! zk-recipes = "0.1"
+//! ```
+
+#[cfg(unix)]
+mod child;
+#[cfg(unix)]
+mod program;
+#[cfg(unix)]
+mod supervisor;
+
+#[cfg(unix)]
+use program::main;
+
+#[cfg(not(unix))]
+fn main() -> Result<(), &'static str> {
+    Err("this example needs Unix signals and process groups")
+}
