@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, killpg};
+use nix::sys::wait::waitpid;
 use nix::unistd::Pid;
 use tokio::process::Command;
 
-/// How often to check for an exit that cannot be awaited.
+/// How often to check whether the descendants have exited, which only their parent can await.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A process and its descendants, in a process group of their own.
@@ -72,8 +73,9 @@ impl Child {
 
     fn kill_and_block(&mut self) -> io::Result<()> {
         self.kill()?;
-        while self.process.try_wait()?.is_none() {
-            std::thread::sleep(POLL_INTERVAL);
+        if self.process.try_wait()?.is_none() {
+            // The group's id is that of the process.
+            waitpid(self.group, None)?;
         }
         Ok(())
     }
