@@ -1,7 +1,9 @@
 //! Tests that the children of two `supervisor` examples never overlap.
 //!
-//! Each child checks whether the last one still exists. When it is asked to stop, it exits only once
-//! the test allows that.
+//! Each child checks whether the last one still exists. When it is asked to stop, it exits only
+//! once the test allows that.
+
+#![expect(clippy::unwrap_used, reason = "the fixture's failures fail the test")]
 
 use std::fs;
 use std::process::{Command, Stdio};

@@ -206,7 +206,8 @@ impl Guard {
     }
 
     /// Returns a receiver that yields once the safety deadline is at most `margin` away, or the
-    /// guard is lost or released, and then ends. See the async [`expiring`](crate::Guard::expiring).
+    /// guard is lost or released, and then ends. See the async
+    /// [`expiring`](crate::Guard::expiring).
     ///
     /// Any thread can wait on the receiver, which does not keep the lock. It checks the deadline
     /// only during a wait, so add the longest pause between two waits to `margin`.

@@ -74,7 +74,7 @@ impl Child {
     fn kill_and_block(&mut self) -> io::Result<()> {
         self.kill()?;
         if self.process.try_wait()?.is_none() {
-            // The group's id is that of the process.
+            // The process leads the group, so they have the same id.
             waitpid(self.group, None)?;
         }
         Ok(())

@@ -113,7 +113,7 @@ impl Supervisor {
 }
 
 impl Drop for Supervisor {
-    /// If `run` is canceled or panics, the logic's task would go on leading without a child.
+    /// If `run` is canceled or panics, the logic's task would keep leading without a child.
     fn drop(&mut self) {
         self.latch.resign();
     }
