@@ -6,12 +6,16 @@
 #![expect(clippy::unwrap_used, reason = "the fixture's failures fail the test")]
 
 use std::fs;
+use std::io::Write as _;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::process::{Command, Stdio};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
 use examples::processes::Process;
 use examples::sys::Signal;
+use nix::errno::Errno;
 use nix::sys::signal::kill;
 use nix::unistd::Pid;
 use tempfile::TempDir;
@@ -20,6 +24,7 @@ use testkit::proxy::{HEARTBEAT, Proxy};
 use testkit::wait::{WAIT_TIMEOUT, blocking, eventually, with_timeout};
 use tests::recipe_support::{ok, wait_for};
 use tests::server::{Connect as _, TestServer};
+use tokio::runtime::Runtime;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use zk_recipes::LeaderLatch;
@@ -35,12 +40,16 @@ mod example;
 
 const ELECTION: &str = "/supervisor/leader";
 const SCRIPT: &str = include_str!("supervisor_child.sh");
+/// Exits on SIGTERM, and leaves the script running.
+const WRAPPER: &str = r#"sh -c "$0" child "$1" & wait"#;
 /// These are much longer than the tests' timeouts, so they cannot be what ends a child or a term.
 const LONG_SESSION: Duration = Duration::from_secs(600);
 const LONG_GRACE: Duration = Duration::from_secs(100);
 /// The shortest session that allows for this grace period.
 const SHORT_SESSION: Duration = Duration::from_secs(8);
 const SHORT_GRACE: Duration = Duration::from_secs(1);
+
+static LOGIC_RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
 
 /// A server, and the directory that the children share.
 struct Fixture {
@@ -61,6 +70,9 @@ struct Replica {
 
 impl Fixture {
     async fn new(session_timeout: Duration) -> Self {
+        // The first process of a container may not reap the orphans of a killed child.
+        #[cfg(target_os = "linux")]
+        nix::sys::prctl::set_child_subreaper(true).unwrap();
         let options = Options::default()
             .set("minSessionTimeout", KILL_MARGIN.as_millis())
             .set("maxSessionTimeout", session_timeout.as_millis());
@@ -72,19 +84,30 @@ impl Fixture {
         }
     }
 
-    async fn start(&self, name: &str, script: &str, grace_period: Duration) -> Replica {
-        let proxy = self.server.proxy();
-        let client = proxy.client(LONG_SESSION).await;
+    fn supervisor(
+        &self,
+        client: &Client,
+        name: &str,
+        script: &str,
+        grace_period: Duration,
+    ) -> Supervisor {
         let mut command = tokio::process::Command::new("sh");
         command.args(["-c", script, SCRIPT, name]);
         command.current_dir(&self.directory);
-        let shutdown = CancellationToken::new();
-        let supervisor = Supervisor {
-            latch: LeaderLatch::start(&client, ELECTION).unwrap(),
+        Supervisor {
+            latch: LeaderLatch::start(client, ELECTION).unwrap(),
             command,
             grace_period,
-            shutdown: shutdown.clone(),
-        };
+            shutdown: CancellationToken::new(),
+            logic_runtime: LOGIC_RUNTIME.handle().clone(),
+        }
+    }
+
+    async fn start(&self, name: &str, script: &str, grace_period: Duration) -> Replica {
+        let proxy = self.server.proxy();
+        let client = proxy.client(LONG_SESSION).await;
+        let supervisor = self.supervisor(&client, name, script, grace_period);
+        let shutdown = supervisor.shutdown.clone();
         let bug = Arc::new(Notify::new());
         let trigger = Arc::clone(&bug);
         let task = tokio::spawn(supervisor.run(move |term| {
@@ -355,12 +378,10 @@ async fn canceled_supervisor_kills_the_child_before_the_successor_starts() {
     b.shut_down().await;
 }
 
-/// The wrapper exits on SIGTERM, and leaves the script running.
 #[tokio::test]
 async fn successor_waits_for_the_descendants_of_a_wrapper_script() {
     let fixture = Fixture::new(LONG_SESSION).await;
-    let wrapper = r#"sh -c "$0" child "$1" & wait"#;
-    let a = fixture.start("a", wrapper, LONG_GRACE).await;
+    let a = fixture.start("a", WRAPPER, LONG_GRACE).await;
     fixture.wait_for_log(&["a started"]).await;
     let b = fixture.start("b", SCRIPT, LONG_GRACE).await;
     fixture.wait_for_participants(2).await;
@@ -371,6 +392,64 @@ async fn successor_waits_for_the_descendants_of_a_wrapper_script() {
     let log = ["a started", "a asked", "a exited", "b started"];
     fixture.wait_for_log(&log).await;
     tokio::join!(a.shut_down(), b.shut_down());
+}
+
+#[tokio::test]
+async fn successor_waits_for_descendants_that_have_to_be_killed() {
+    let fixture = Fixture::new(LONG_SESSION).await;
+    let a = fixture.start("a", WRAPPER, SHORT_GRACE).await;
+    fixture.wait_for_log(&["a started"]).await;
+    let descendant = fixture.child();
+    a.shut_down().await;
+    assert_eq!(fixture.read("log"), ["a started", "a asked"]);
+    assert_eq!(kill(descendant, None), Err(Errno::ESRCH));
+}
+
+#[tokio::test]
+async fn child_is_stopped_while_the_logic_blocks_its_thread() {
+    let fixture = Fixture::new(LONG_SESSION).await;
+    fixture.let_children_exit();
+    let runtime = Runtime::new().unwrap();
+    let mut supervisor = fixture.supervisor(&fixture.observer, "a", SCRIPT, LONG_GRACE);
+    supervisor.logic_runtime = runtime.handle().clone();
+    let shutdown = supervisor.shutdown.clone();
+    let (unblock, blocker) = std::sync::mpsc::channel::<()>();
+    let blocker = Arc::new(Mutex::new(blocker));
+    let is_blocked = Arc::clone(&blocker);
+    let task = tokio::spawn(supervisor.run(move |_term| {
+        let blocker = Arc::clone(&blocker);
+        async move { Ok(blocker.lock().unwrap().recv_timeout(2 * WAIT_TIMEOUT)?) }
+    }));
+    fixture.wait_for_log(&["a started"]).await;
+    wait_for("the logic to block", async || {
+        is_blocked.try_lock().is_err()
+    })
+    .await;
+
+    shutdown.cancel();
+    fixture
+        .wait_for_log(&["a started", "a asked", "a exited"])
+        .await;
+    assert!(!task.is_finished());
+    unblock.send(()).unwrap();
+    with_timeout(task).await.unwrap().unwrap();
+    runtime.shutdown_background();
+}
+
+#[tokio::test]
+async fn child_is_stopped_while_nobody_reads_the_log() {
+    let fixture = Fixture::new(LONG_SESSION).await;
+    fixture.let_children_exit();
+    let (_unread, mut log) = UnixStream::pair().unwrap();
+    log.set_nonblocking(true).unwrap();
+    while log.write(&[0]).is_ok() {}
+    log.set_nonblocking(false).unwrap();
+    let mut command = fixture.program("a", LONG_GRACE);
+    command.stderr(OwnedFd::from(log)).stdout(Stdio::null());
+    let a = Process::start(command).unwrap();
+    fixture.wait_for_log(&["a started"]).await;
+    assert!(ok(a.stop(Signal::SIGTERM)).await.success());
+    assert_eq!(fixture.read("log"), ["a started", "a asked", "a exited"]);
 }
 
 #[tokio::test]

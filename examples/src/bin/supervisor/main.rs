@@ -8,14 +8,15 @@
 //! leadership only after it has exited. `supervisor.rs` has those rules. Put your own logic in
 //! `program.rs`, and adapt `child.rs` if the child does not stop on SIGTERM.
 //!
-//! The command must stay in the foreground, and its descendants in its process group. It receives
-//! the term's fencing token in `ZK_FENCING_TOKEN`.
+//! The command receives the term's fencing token in `ZK_FENCING_TOKEN`. It must stay in the
+//! foreground, and its descendants in its process group, which `setsid` and `timeout` leave. In a
+//! container, the first process must be the supervisor or an init that reaps orphans.
 //!
 //! Two children can still overlap if a supervisor is killed or paused, or if its node is deleted.
-//! That takes systemd, a watchdog or the fencing token. See "Guarding something outside the
-//! process" in `docs/sessions.md`.
+//! Covering that takes systemd, a watchdog or the fencing token. See "Guarding something outside
+//! the process" in `docs/sessions.md`.
 //!
-//! To use this directory as your `src`, add these dependencies:
+//! To use this directory as your `src`, add these dependencies and the README's `[patch.crates-io]`:
 //!
 //! ```toml
 //! [dependencies]
@@ -23,8 +24,9 @@
 //! nix = { version = "0.31", features = ["signal"] }
 //! tokio = { version = "1", features = ["full"] }
 //! tracing = "0.1"
+//! tracing-appender = "0.2"
 //! tracing-subscriber = "0.3"
-//! zk-recipes = "0.1"
+//! zk-recipes = { version = "0.1", features = ["client-config"] }
 //! ```
 
 #[cfg(unix)]

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tokio::process::Command;
+use tokio::runtime::Handle;
 use tokio::time::{sleep, timeout};
 use tracing::{Instrument as _, info, warn};
 use zk_recipes::error::ErrorKind;
@@ -30,6 +31,9 @@ pub(crate) struct Supervisor {
     /// quarter of the session timeout.
     pub(crate) grace_period: Duration,
     pub(crate) shutdown: CancellationToken,
+    /// Runs the logic. If it shared a runtime with the client or the supervisor, one blocking call
+    /// could expire the session and also keep the child from being stopped.
+    pub(crate) logic_runtime: Handle,
 }
 
 impl Supervisor {
@@ -71,20 +75,25 @@ impl Supervisor {
         // Start nothing if the margin is refused, or the notice is already due.
         let margin = self.grace_period + KILL_MARGIN;
         if let Ok(result) = timeout(Duration::ZERO, term.expiring(margin)).await {
-            result?;
+            result.map_err(|error| {
+                format!("the grace period plus {KILL_MARGIN:?} for the kill is too long: {error}")
+            })?;
             warn!("leadership is already ending; not starting the child");
             return Ok(());
         }
 
         let token = term.fencing_token().to_string();
-        let mut child =
-            Child::start(self.command.env("ZK_FENCING_TOKEN", token)).map_err(|error| {
-                let program = self.command.as_std().get_program().display();
-                format!("failed to start {program}: {error}")
-            })?;
+        self.command.env("ZK_FENCING_TOKEN", token);
+        let mut child = Child::start(&mut self.command).map_err(|error| {
+            let program = self.command.as_std().get_program().display();
+            format!("failed to start {program}: {error}")
+        })?;
         info!("started the child");
         // On this task, a panic would drop the guard. In `spawn`, it becomes an error.
-        let mut task = term.spawn(logic(term.clone()));
+        let mut task = {
+            let _entered = self.logic_runtime.enter();
+            term.spawn(logic(term.clone()))
+        };
 
         let mut outcome = None;
         let reason = tokio::select! {
