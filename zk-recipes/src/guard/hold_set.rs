@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::select_all;
 use tokio::sync::watch;
 use tokio::task::coop;
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::time::{Instant, Sleep, sleep, timeout};
 use zk_client::__private::ClientExt as _;
 
 use super::hold_watcher::HoldWatcher;
@@ -72,13 +72,19 @@ impl HoldSet {
         holds.min().unwrap_or_default()
     }
 
-    /// Waits until [`safe_for`](Self::safe_for) is at most `margin`. Each poll checks the clock.
+    /// Waits until [`safe_for`](Self::safe_for) is at most `margin`.
+    ///
+    /// A selector polls this whenever it polls its job, so it reads the clock only after a wakeup.
     pub(crate) async fn expiring(self, margin: Duration) {
-        self.wait_until(|| match self.safe_for().saturating_sub(margin) {
-            Duration::ZERO => Check::Met(()),
-            remaining => Check::RetryAfter(remaining),
-        })
-        .await;
+        let mut listeners: Vec<_> = self.0.iter().map(ChangeListener::new).collect();
+        loop {
+            let remaining = self.safe_for().saturating_sub(margin);
+            if remaining.is_zero() {
+                return;
+            }
+            // The deadline has usually moved by then, so check again either way.
+            let _ = timeout(remaining, any_changed(&mut listeners)).await;
+        }
     }
 
     /// Waits until the stop condition `when` is met. Each poll checks the clock.
