@@ -16,7 +16,7 @@
 //! Covering that takes systemd, a watchdog or the fencing token. See "Guarding something outside
 //! the process" in `docs/sessions.md`.
 //!
-//! To use this directory as your `src`, add these dependencies and the README's `[patch.crates-io]`:
+//! To use this directory as your `src`, add the README's `[patch.crates-io]` and this:
 //!
 //! ```toml
 //! [dependencies]
