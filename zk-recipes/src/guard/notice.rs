@@ -45,9 +45,10 @@ impl Guard {
     /// # Ok(()) }
     /// ```
     ///
-    /// A lost guard gives no notice, so check [`state`](Self::state) to learn whether any time is
-    /// left. For a multi-lock, the earliest deadline counts. After a machine resumes from a
-    /// suspend, the deadline is checked within 250 ms.
+    /// A guard can be lost without warning, as when its node is deleted, so check
+    /// [`state`](Self::state) before you rely on the margin. For a multi-lock, the earliest
+    /// deadline counts. After a machine resumes from a suspend, the deadline is checked within
+    /// 250 ms.
     ///
     /// The wait sends no request and changes no state: the guard stays held if its session
     /// recovers. The future neither borrows the guard nor keeps the lock.

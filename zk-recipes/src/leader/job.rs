@@ -104,11 +104,10 @@ impl LeaderTerm {
 
     /// Returns a guard that holds leadership until it is dropped, or `None` if the term has ended.
     ///
-    /// Use it to call [`safe_for`](Guard::safe_for) or [`expiring`](Guard::expiring), or to protect
-    /// work on a thread of your own. Such a thread also needs
-    /// [`Client::defer_close`](zk_client::Client::defer_close). When the term ends, the guard
-    /// reports [`Resigned`](LossReason::Resigned). Its [`release`](Guard::release) interrupts the
-    /// term.
+    /// Use it to call [`safe_for`](Guard::safe_for), or to protect work on a thread of your own.
+    /// Such a thread also needs [`Client::defer_close`](zk_client::Client::defer_close).
+    /// When the term ends, the guard reports [`Resigned`](LossReason::Resigned). Its
+    /// [`release`](Guard::release) interrupts the term.
     ///
     /// No successor is elected while the guard exists, so do not return it in the job's result or
     /// error. If it still exists five seconds after the term has ended, a warning is logged.

@@ -84,6 +84,21 @@ async fn largest_margin_gives_no_notice_after_an_idle_client_acquires() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn margin_has_the_same_limit_without_quorum_heartbeats() {
+    let proxy = simulated_server().proxy();
+    proxy.latency(LATENCIES[2]);
+    let client = ok(proxy.builder(TIMEOUT).without_quorum_heartbeat().connect()).await;
+    let guard = ok(new_mutex(&client).acquire()).await;
+    let error = fails(guard.expiring(LARGEST_MARGIN + TOLERANCE)).await;
+    assert_message(&error, "session timeout of 30s");
+    assert!(!is_noticed_within(&guard, TIMEOUT * 10).await);
+
+    proxy.blackhole(true);
+    assert!(is_noticed_within(&guard, TIMEOUT).await);
+    assert_margin_is_left(&guard, LARGEST_MARGIN);
+}
+
 /// A waiter is idle too, and writes nothing just before it is granted.
 #[tokio::test(start_paused = true)]
 async fn largest_margin_gives_no_notice_after_a_handoff() {
