@@ -11,7 +11,7 @@ const SERVER_LAYERS: &[&str] = &[
     "server",
     "admin",
     "net",
-    "server::runtime",
+    "runtime",
     "inspect",
     "storage",
     "storage::store",
@@ -267,10 +267,7 @@ fn imports_are_resolved_in_every_form() {
 #[test]
 fn a_path_belongs_to_its_innermost_layer() {
     let name = |path: &[&str]| layer(SERVER_LAYERS, path).map(|index| SERVER_LAYERS[index]);
-    assert_eq!(name(&["server", "builder"]), Some("server"));
-    assert_eq!(
-        name(&["server", "runtime", "clock"]),
-        Some("server::runtime")
-    );
+    assert_eq!(name(&["storage", "other"]), Some("storage"));
+    assert_eq!(name(&["storage", "store", "scrub"]), Some("storage::store"));
     assert_eq!(name(&["unknown"]), None);
 }

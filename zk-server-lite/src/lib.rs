@@ -121,6 +121,7 @@ mod config;
 mod metrics;
 mod net;
 mod random;
+mod runtime;
 mod server;
 mod sync;
 mod sys;
@@ -132,7 +133,7 @@ pub use config::{
     SnapshotCompression, TlsMode, Whitelist, zoo_cfg,
 };
 pub use engine::AUDIT_TARGET;
-pub use server::runtime::shutdown::Failure;
+pub use runtime::shutdown::Failure;
 pub use server::{InProcessStream, StartError, StoppedServer, ZkServer, ZkServerBuilder};
 pub use storage::format::{Corruption, RestoreError, StorageError};
 #[cfg(feature = "test-certs")]

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::VERSION;
 use crate::config::{EnsembleConfig, ServerConfig};
-use crate::server::runtime::shared::Shared;
+use crate::runtime::shared::Shared;
 use crate::sys;
 
 pub(super) fn conf(shared: &Shared) -> String {

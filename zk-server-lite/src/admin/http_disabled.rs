@@ -4,8 +4,8 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
 use crate::config::ServerConfig;
-use crate::server::runtime::shared::Shared;
-use crate::server::runtime::start_error::StartError;
+use crate::runtime::shared::Shared;
+use crate::runtime::start_error::StartError;
 
 /// A type without values, because the server cannot be created.
 pub(crate) enum HttpServer {}

@@ -19,9 +19,9 @@ use tokio::sync::mpsc;
 
 use crate::config::Word;
 use crate::net::client::WordHandler;
-use crate::server::runtime::conn_handle::ConnHandle;
-use crate::server::runtime::shared::Shared;
-use crate::server::runtime::shutdown::ShuttingDown;
+use crate::runtime::conn_handle::ConnHandle;
+use crate::runtime::shared::Shared;
+use crate::runtime::shutdown::ShuttingDown;
 
 /// A slow command and the connection that sent it. Each connection has at most one.
 type SlowCommand = (Arc<ConnHandle>, Word);

@@ -8,10 +8,10 @@ use zk_proto::{OpCode, Zxid};
 use super::VERSION;
 use super::status::Status;
 use crate::engine::ConnectionInfo;
-use crate::server::runtime::conn_handle::ConnHandle;
-use crate::server::runtime::rows::ROWS_PER_BATCH;
-use crate::server::runtime::shared::Shared;
-use crate::server::runtime::shutdown::ShuttingDown;
+use crate::runtime::conn_handle::ConnHandle;
+use crate::runtime::rows::ROWS_PER_BATCH;
+use crate::runtime::shared::Shared;
+use crate::runtime::shutdown::ShuttingDown;
 use crate::state::Time;
 
 pub(super) fn srvr(shared: &Shared) -> Result<String, ShuttingDown> {

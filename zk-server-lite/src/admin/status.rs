@@ -4,8 +4,8 @@ use zk_proto::Zxid;
 use zk_zab::{LearnerStats, Role};
 
 use crate::engine::Counters;
-use crate::server::runtime::shared::{LockedState, Shared};
-use crate::server::runtime::shutdown::ShuttingDown;
+use crate::runtime::shared::{LockedState, Shared};
+use crate::runtime::shutdown::ShuttingDown;
 
 /// A copy of the server's statistics, which can be rendered without the engine lock.
 pub(super) struct Status {

@@ -7,8 +7,8 @@ use zk_proto::SessionId;
 
 use super::stats::connections;
 use crate::engine::ConnId;
-use crate::server::runtime::shared::Shared;
-use crate::server::runtime::shutdown::ShuttingDown;
+use crate::runtime::shared::Shared;
+use crate::runtime::shutdown::ShuttingDown;
 use crate::state::Time;
 
 type PathsBySession = BTreeMap<SessionId, Vec<String>>;

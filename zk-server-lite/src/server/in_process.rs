@@ -13,8 +13,8 @@ use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 
 use crate::config::ClientPorts;
 use crate::net::client::accept::connectable;
-use crate::server::runtime::clock::TimeSource;
-use crate::server::runtime::shared::Shared;
+use crate::runtime::clock::TimeSource;
+use crate::runtime::shared::Shared;
 use crate::sync::Mutex;
 
 /// The buffer size for each direction of a connection.

@@ -9,7 +9,7 @@ use std::net::{Shutdown, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::runtime::shared::Shared;
+use crate::runtime::shared::Shared;
 
 /// How long the clients have to close their ends.
 const LINGER_TIME: Duration = Duration::from_secs(1);

@@ -11,7 +11,7 @@ use zk_zab::Timeouts;
 use super::StartError;
 use crate::config::{ClientPorts, EnsembleConfig, ServerConfig, TlsMode, without_redundant_zone};
 use crate::net::quorum::{PeerAuth, TcpTransport, TransportConfig, shared_settings};
-use crate::server::runtime::quorum_peer::QuorumPeer;
+use crate::runtime::quorum_peer::QuorumPeer;
 
 /// Transactions from the leader are always accepted up to this size, even if the local
 /// `jute.maxbuffer` is smaller.

@@ -2,9 +2,6 @@
 //!
 //! The server runs on dedicated threads, so it works with any async runtime. On tokio's
 //! paused time, it runs as [`tasks`] instead.
-//!
-//! [`runtime`] holds what those threads share. It is a layer of its own: `net` and `admin` build on
-//! it, and the rest of this module assembles all three.
 
 mod builder;
 mod in_process;
@@ -12,12 +9,11 @@ mod launch;
 mod linger;
 mod member;
 mod prepared;
-pub(crate) mod runtime;
 mod stopped;
 mod tasks;
 mod threads;
 
-pub use crate::server::runtime::start_error::StartError;
+pub use crate::runtime::start_error::StartError;
 pub use builder::ZkServerBuilder;
 pub use in_process::InProcessStream;
 pub use stopped::StoppedServer;
@@ -32,10 +28,10 @@ use std::sync::atomic::Ordering;
 use zk_proto::{SessionId, Zxid};
 
 use crate::net::client::accept::{connectable, is_same_address, listen};
-use crate::server::runtime::closed_port::ClosedPort;
-use crate::server::runtime::quorum_peer::QuorumPeer;
-use crate::server::runtime::shared::Shared;
-use crate::server::runtime::shutdown::Failure;
+use crate::runtime::closed_port::ClosedPort;
+use crate::runtime::quorum_peer::QuorumPeer;
+use crate::runtime::shared::Shared;
+use crate::runtime::shutdown::Failure;
 use crate::storage::format::Disk;
 pub(crate) use in_process::CurrentServer;
 pub(crate) use launch::ClientCredentials;

@@ -5,13 +5,13 @@ use std::sync::mpsc::Receiver;
 
 use tokio::runtime::Runtime;
 
-use super::runtime::log_writer::Worker;
-use super::runtime::shared::Shared;
 use crate::Secret;
 use crate::admin::http::HttpServer;
 use crate::engine::Database;
 use crate::net::client::auth::{AuthWorker, Authenticator};
 use crate::net::client::poller::PreparedPoller;
+use crate::runtime::log_writer::Worker;
+use crate::runtime::shared::Shared;
 use crate::storage::store::{Files, SnapshotJob};
 
 /// The database and session secret of an in-memory server, which it keeps across restarts.

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use super::launch::Launch;
 use super::{StartError, ZkServer};
-use crate::server::runtime::closed_port::ClosedPort;
-use crate::server::runtime::shutdown::Failure;
+use crate::runtime::closed_port::ClosedPort;
+use crate::runtime::shutdown::Failure;
 use crate::storage::format::Disk;
 
 /// A stopped server that can be restarted with the same data and port.

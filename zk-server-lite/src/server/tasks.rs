@@ -17,14 +17,14 @@ use zk_proto::quorum::ServerId;
 
 use super::StartError;
 use super::prepared::{MemoryState, Prepared};
-use super::runtime::log_thread::{run_log_task, run_log_thread};
-use super::runtime::log_writer::Worker;
-use super::runtime::peer_thread::serve_peers;
-use super::runtime::shared::Shared;
-use super::runtime::{backlog, maintenance, ticker};
 use crate::admin;
 use crate::config::ServerConfig;
 use crate::net::client::connection::Handlers;
+use crate::runtime::log_thread::{run_log_task, run_log_thread};
+use crate::runtime::log_writer::Worker;
+use crate::runtime::peer_thread::serve_peers;
+use crate::runtime::shared::Shared;
+use crate::runtime::{backlog, maintenance, ticker};
 use crate::sync::Mutex;
 
 /// Returns the host and port that stand for a server in connect strings.

@@ -9,13 +9,13 @@ use tokio::sync::oneshot;
 
 use super::StartError;
 use super::prepared::{MemoryState, Prepared};
-use super::runtime::log_thread::{run_log_thread, write_snapshots};
-use super::runtime::peer_thread::run_peer_thread;
-use super::runtime::shared::Shared;
-use super::runtime::shutdown::ShuttingDown;
-use super::runtime::{backlog, maintenance, ticker};
 use crate::admin;
 use crate::net::client::connection::Handlers;
+use crate::runtime::log_thread::{run_log_thread, write_snapshots};
+use crate::runtime::peer_thread::run_peer_thread;
+use crate::runtime::shared::Shared;
+use crate::runtime::shutdown::ShuttingDown;
+use crate::runtime::{backlog, maintenance, ticker};
 
 /// The `zk-server` thread, which starts and joins the others.
 pub(super) struct ServerThreads {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use zk_zab::QuorumConnId;
 
-use crate::server::runtime::inbox::Incoming;
+use crate::runtime::inbox::Incoming;
 use crate::state::Time;
 
 /// A queue of messages in flight. Like TCP, it delays them but neither loses nor reorders them.

@@ -14,9 +14,9 @@ use zk_zab::{Membership, QuorumConnId, Role};
 
 use super::link::Link;
 use crate::engine::{Command, PeerEvent};
-use crate::server::runtime::clock::{Clock, TimeSource};
-use crate::server::runtime::inbox::{AcceptId, Inbox, Incoming};
-use crate::server::runtime::transport::PeerTransport;
+use crate::runtime::clock::{Clock, TimeSource};
+use crate::runtime::inbox::{AcceptId, Inbox, Incoming};
+use crate::runtime::transport::PeerTransport;
 use crate::state::Time;
 use crate::sync::Mutex;
 

@@ -9,8 +9,8 @@ use super::job_queue::JobQueue;
 use super::response::{self, Budget, Fields, JSON, Response};
 use super::{ensemble, reports};
 use crate::admin::NOT_SERVING;
-use crate::server::runtime::shared::Shared;
-use crate::server::runtime::shutdown::ShuttingDown;
+use crate::runtime::shared::Shared;
+use crate::runtime::shutdown::ShuttingDown;
 
 /// When a command may run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

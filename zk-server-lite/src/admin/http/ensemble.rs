@@ -8,8 +8,8 @@ use zk_proto::quorum::ServerId;
 use zk_zab::{MemberConfig, QuorumConfig, Role, join_host};
 
 use super::response::Fields;
-use crate::server::runtime::shared::Shared;
-use crate::server::runtime::shutdown::ShuttingDown;
+use crate::runtime::shared::Shared;
+use crate::runtime::shutdown::ShuttingDown;
 
 /// A member's view of its ensemble.
 struct View {

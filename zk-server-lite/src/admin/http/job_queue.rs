@@ -6,8 +6,8 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use crate::server::runtime::shared::Shared;
-use crate::server::runtime::shutdown::ShuttingDown;
+use crate::runtime::shared::Shared;
+use crate::runtime::shutdown::ShuttingDown;
 
 /// Caps the pause after a job, which may have been slow only because the server was stalled.
 const MAX_PAUSE: Duration = Duration::from_secs(1);

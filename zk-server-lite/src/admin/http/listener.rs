@@ -20,7 +20,7 @@ use super::stream::{LastActive, Stream};
 use super::tls::{Https, Io};
 use crate::net::client::accept::is_connection_error;
 use crate::net::descriptors::FdLimit;
-use crate::server::runtime::closed_port::Listener;
+use crate::runtime::closed_port::Listener;
 
 /// The maximum number of connections per port.
 const MAX_CONNECTIONS: usize = 64;

@@ -14,7 +14,7 @@ use zk_proto::Id;
 
 use super::peer::Peer;
 use crate::config::ServerConfig;
-use crate::server::runtime::login_throttle::{Key, LoginThrottle};
+use crate::runtime::login_throttle::{Key, LoginThrottle};
 use crate::state::tree::acl;
 use crate::sync::Mutex;
 

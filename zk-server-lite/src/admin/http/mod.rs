@@ -27,9 +27,9 @@ use self::routes::{Port, Router};
 use self::tls::Https;
 use crate::config::ServerConfig;
 use crate::net::client::accept;
-use crate::server::runtime::closed_port::Listener;
-use crate::server::runtime::shared::Shared;
-use crate::server::runtime::start_error::StartError;
+use crate::runtime::closed_port::Listener;
+use crate::runtime::shared::Shared;
+use crate::runtime::start_error::StartError;
 
 /// Bound HTTP ports that are not being served yet.
 pub(crate) struct HttpServer {

@@ -10,7 +10,7 @@ use super::response::Fields;
 use crate::admin::status::Status;
 use crate::admin::{VERSION, conf, metrics, stats, watches};
 use crate::engine::Sizes;
-use crate::server::runtime::shared::Shared;
+use crate::runtime::shared::Shared;
 use crate::storage::format::names::parse_snapshot;
 
 pub(super) fn configuration(shared: &Shared) -> Value {

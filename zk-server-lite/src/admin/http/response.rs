@@ -11,7 +11,7 @@ use hyper::header::{CONTENT_TYPE, HeaderValue};
 use serde_json::{Value, json};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::server::runtime::shutdown::ShuttingDown;
+use crate::runtime::shutdown::ShuttingDown;
 
 /// A response whose body may be streamed.
 pub(super) type Response = hyper::Response<UnsyncBoxBody<Bytes, io::Error>>;

@@ -17,8 +17,8 @@ use super::peer::Peer;
 use super::response::{self, Budget, Response};
 use crate::admin::metrics;
 use crate::config::ServerConfig;
-use crate::server::runtime::shared::Shared;
-use crate::server::runtime::shutdown::ShuttingDown;
+use crate::runtime::shared::Shared;
+use crate::runtime::shutdown::ShuttingDown;
 
 /// How long a probe waits for the engine lock before it reports the server as stuck.
 const STUCK_AFTER: Duration = Duration::from_secs(5);
@@ -221,7 +221,7 @@ mod tests {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         let runtime = builder.enable_time().start_paused(true).build().unwrap();
         let _context = runtime.enter();
-        let router = Router::new(Arc::new(crate::server::runtime::shared::tests::shared()));
+        let router = Router::new(Arc::new(crate::runtime::shared::tests::shared()));
         let probe = || async { router.probe(Probe::Live).await.unwrap().status() };
 
         let locked = router.shared.lock().unwrap();

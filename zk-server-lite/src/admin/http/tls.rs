@@ -10,7 +10,7 @@ use zk_auth::tls::{ClientAuth, TlsContext, TlsSettings, subject};
 use super::stream::Stream;
 use crate::config::{SecurityConfig, ServerConfig, TlsMode};
 use crate::net::TLS_HANDSHAKE_RECORD;
-use crate::server::runtime::tls::blame;
+use crate::runtime::tls::blame;
 
 /// A plaintext or encrypted connection.
 pub(super) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}

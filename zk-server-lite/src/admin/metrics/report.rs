@@ -4,7 +4,7 @@ use std::fmt::{self, Write};
 
 use crate::admin::stats::{format_mean, round_mean};
 use crate::metrics::Distribution;
-use crate::server::runtime::metrics::{CarriedTotals, Total};
+use crate::runtime::metrics::{CarriedTotals, Total};
 
 /// A value in a [`Report`]. It is displayed as in `mntr`.
 #[derive(Debug, Clone, Copy, PartialEq)]

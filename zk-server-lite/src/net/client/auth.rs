@@ -18,13 +18,13 @@ use zk_proto::session::{AuthPacket, RequestHeader, SaslRequest};
 
 use super::principals::PrincipalMapper;
 use crate::config::{JAAS_KEY, SecurityConfig};
-use crate::server::runtime::conn_handle::ConnHandle;
-use crate::server::runtime::disconnect_reason::DisconnectReason;
-use crate::server::runtime::handshake::{HandshakeStep, Progress};
-use crate::server::runtime::login_throttle::LoginThrottle;
-use crate::server::runtime::shared::Shared;
-use crate::server::runtime::shutdown::ShuttingDown;
-use crate::server::runtime::tls::{TlsAcceptor, TlsSession};
+use crate::runtime::conn_handle::ConnHandle;
+use crate::runtime::disconnect_reason::DisconnectReason;
+use crate::runtime::handshake::{HandshakeStep, Progress};
+use crate::runtime::login_throttle::LoginThrottle;
+use crate::runtime::shared::Shared;
+use crate::runtime::shutdown::ShuttingDown;
+use crate::runtime::tls::{TlsAcceptor, TlsSession};
 use crate::sync::Mutex;
 
 /// How long a TLS handshake must have taken before a new one may evict it.

@@ -19,10 +19,10 @@ use zk_proto::frame::{FrameDecoder, FrameError};
 use super::auth::{AuthProgress, AuthState, Authenticator};
 use crate::config::{ClientPort, TlsMode, Whitelist, Word};
 use crate::net::{TLS_ALERT, TLS_HANDSHAKE_RECORD};
-use crate::server::runtime::conn_handle::ConnHandle;
-use crate::server::runtime::disconnect_reason::DisconnectReason;
-use crate::server::runtime::shared::{Scratch, Shared};
-use crate::server::runtime::shutdown::ShuttingDown;
+use crate::runtime::conn_handle::ConnHandle;
+use crate::runtime::disconnect_reason::DisconnectReason;
+use crate::runtime::shared::{Scratch, Shared};
+use crate::runtime::shutdown::ShuttingDown;
 
 /// A function that executes a four-letter word with its argument, then responds and closes the
 /// connection. It runs on the poller thread, so it must not block.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::engine::ConnId;
-use crate::server::runtime::poll_waker::PollerIndex;
+use crate::runtime::poll_waker::PollerIndex;
 
 /// A FIFO queue of connection deadlines. See the [module documentation](self).
 #[derive(Debug)]

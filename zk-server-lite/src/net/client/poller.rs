@@ -27,12 +27,12 @@ use super::deadlines::DeadlineQueue;
 use crate::config::{ClientPort, TlsMode};
 use crate::engine::ConnId;
 use crate::net::descriptors;
-use crate::server::runtime::closed_port::Listener;
-use crate::server::runtime::conn_handle::Transport;
-use crate::server::runtime::disconnect_reason::DisconnectReason;
-use crate::server::runtime::poll_waker::{PollWaker, PollerIndex};
-use crate::server::runtime::shared::{Scratch, Shared};
-use crate::server::runtime::shutdown::{Failure, ShuttingDown};
+use crate::runtime::closed_port::Listener;
+use crate::runtime::conn_handle::Transport;
+use crate::runtime::disconnect_reason::DisconnectReason;
+use crate::runtime::poll_waker::{PollWaker, PollerIndex};
+use crate::runtime::shared::{Scratch, Shared};
+use crate::runtime::shutdown::{Failure, ShuttingDown};
 
 const READ_BUFFER_BYTES: usize = 128 << 10;
 const MAX_EVENTS_PER_POLL: usize = 1024;

@@ -17,7 +17,7 @@ use super::auth::{explain_invalid_frame, rejection_reason};
 use super::diagnostics::check_settings;
 use super::streams::{PeerStream, ReadHalf, WriteHalf, connect};
 use crate::engine::PeerEvent;
-use crate::server::runtime::inbox::{Inbox, Incoming};
+use crate::runtime::inbox::{Inbox, Incoming};
 
 /// A handle to an election connection. Dropping it closes the connection.
 #[derive(Debug)]

@@ -49,10 +49,10 @@ use zk_zab::{
 use crate::config::EnsembleConfig;
 use crate::engine::{Command, PeerEvent};
 use crate::net::descriptors::FdLimit;
-use crate::server::runtime::inbox::{AcceptId, Inbox, Incoming};
-use crate::server::runtime::log_rate_limiter::LogRateLimiter;
-use crate::server::runtime::shutdown::Failure;
-use crate::server::runtime::transport::PeerTransport;
+use crate::runtime::inbox::{AcceptId, Inbox, Incoming};
+use crate::runtime::log_rate_limiter::LogRateLimiter;
+use crate::runtime::shutdown::Failure;
+use crate::runtime::transport::PeerTransport;
 use crate::state::Time;
 use crate::sync::Mutex;
 pub(crate) use auth::PeerAuth;

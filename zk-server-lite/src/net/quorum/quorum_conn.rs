@@ -20,7 +20,7 @@ use zk_zab::QuorumConnId;
 use super::pending_handshakes::HandshakeSlot;
 use super::streams::{PeerStream, ReadHalf, WriteHalf};
 use crate::engine::PeerEvent;
-use crate::server::runtime::inbox::{Inbox, Incoming};
+use crate::runtime::inbox::{Inbox, Incoming};
 
 /// Maximum payload size of the first packet on an inbound connection. The limit is small because
 /// this packet only identifies the peer.

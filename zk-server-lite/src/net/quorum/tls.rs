@@ -11,7 +11,7 @@ use zk_auth::tls::{Side, TlsContext, explain};
 
 use super::streams::{Duplex, resolve};
 use crate::config::{EnsembleConfig, SecurityConfig};
-use crate::server::runtime::tls::SideSettings;
+use crate::runtime::tls::SideSettings;
 
 /// Both sides of TLS handshakes with peers.
 pub(super) struct PeerTls {

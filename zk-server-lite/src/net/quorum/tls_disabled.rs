@@ -6,7 +6,7 @@ use tokio::net::TcpStream;
 
 use super::streams::Duplex;
 use crate::config::{EnsembleConfig, SecurityConfig};
-use crate::server::runtime::tls::COMPILED_OUT;
+use crate::runtime::tls::COMPILED_OUT;
 
 pub(super) enum PeerTls {}
 

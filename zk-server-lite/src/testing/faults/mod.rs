@@ -20,9 +20,9 @@ use zk_proto::SessionId;
 pub use filter::{Operation, RequestFilter};
 
 use crate::engine::{ConnId, Engine};
-use crate::server::runtime::conn_handle::{ConnHandle, HoldReason};
-use crate::server::runtime::hooks::Interceptor;
-use crate::server::runtime::shared::Shared;
+use crate::runtime::conn_handle::{ConnHandle, HoldReason};
+use crate::runtime::hooks::Interceptor;
+use crate::runtime::shared::Shared;
 use crate::sync::Mutex;
 use rules::{Admission, Effect, Rules};
 

@@ -8,10 +8,10 @@ use mio::Interest;
 use super::{LISTENER, Poller};
 use crate::config::ClientPort;
 use crate::net::client::accept::{is_same_address, listen};
-use crate::server::runtime::closed_port::Listener;
-use crate::server::runtime::disconnect_reason::DisconnectReason;
-use crate::server::runtime::poll_waker::PollerIndex;
-use crate::server::runtime::shutdown::{Failure, ShuttingDown};
+use crate::runtime::closed_port::Listener;
+use crate::runtime::disconnect_reason::DisconnectReason;
+use crate::runtime::poll_waker::PollerIndex;
+use crate::runtime::shutdown::{Failure, ShuttingDown};
 
 impl Poller<'_> {
     /// Applies the pending changes. A port that moves keeps its connections.

@@ -25,9 +25,9 @@ use super::shutdown::{Failure, Shutdown, ShuttingDown};
 use crate::Secret;
 use crate::config::{ClientPorts, ServerConfig};
 use crate::engine::{Budget, CloseReason, Command, ConnId, Database, Engine, PeerEvent};
-use crate::server::runtime::disk_watchdog::DiskWatchdog;
-use crate::server::runtime::hooks::Hooks;
-use crate::server::runtime::quorum_peer::QuorumIo;
+use crate::runtime::disk_watchdog::DiskWatchdog;
+use crate::runtime::hooks::Hooks;
+use crate::runtime::quorum_peer::QuorumIo;
 use crate::state::Time;
 use crate::storage::store::Files;
 use crate::sync::Mutex;
@@ -545,7 +545,7 @@ pub(crate) mod tests {
     use std::time::Instant;
 
     use super::*;
-    use crate::server::runtime::clock::TimeSource;
+    use crate::runtime::clock::TimeSource;
 
     pub(crate) fn shared() -> Shared {
         let clock = Clock::new(TimeSource::System);
