@@ -9,8 +9,8 @@ use std::sync::Arc;
 use zk_client::SessionId;
 use zk_recipes::inspect::{Contenders, Participant, RecipeKind};
 
+use super::coverage::Coverage;
 use super::participant_label;
-use super::scan::Coverage;
 
 /// The size above which a graph accepts no more locks.
 const MAX_GRAPH_BYTES: usize = 8 << 20;
@@ -85,7 +85,9 @@ impl WaitGraph {
             .filter(|(kind, _)| *kind != RecipeKind::LeaderLatch)
         {
             // The server hides the session of a node that the client may not read.
-            coverage.denied += usize::from(queue.iter().any(|one| !one.has_metadata()));
+            if let Some(hidden) = queue.iter().find(|one| !one.has_metadata()) {
+                coverage.denied.add_in_lock(hidden.path.as_str());
+            }
             let is_semaphore = matches!(kind, RecipeKind::Semaphore | RecipeKind::KazooSemaphore);
             let is_shared = super::is_shared(*kind, queue);
             let mut lock = Lock {

@@ -3,6 +3,7 @@
 //! [`layout`] and [`deadlock`] hold the rules and perform no I/O. [`scan`] walks the tree in
 //! small steps, and this module applies the rules to what it finds. Nothing here sets a watch.
 
+pub(crate) mod coverage;
 pub(crate) mod deadlock;
 pub(crate) mod layout;
 pub(crate) mod occupancy;
@@ -17,9 +18,10 @@ use zk_client::{Client, Error};
 use zk_recipes::inspect::{Contenders, Participant, RecipeKind};
 
 use crate::failure::Failure;
+use coverage::{Coverage, is_too_large};
 use deadlock::{Cycle, WaitGraph};
 use layout::KAZOO_SEMAPHORE_SUFFIX;
-use scan::{Coverage, Scan};
+use scan::Scan;
 
 /// The memory that reading a participant takes, besides three copies of its lock's path.
 const PARTICIPANT_BYTES: usize = 600;
@@ -92,7 +94,9 @@ async fn add_lock(
         Ok(LockRead::Read(lock)) => graph.add(&lock, coverage),
         Ok(LockRead::TooLarge(_)) => coverage.too_large += 1,
         Err(error) => match error.client_error() {
-            Some(error) => coverage.skip(error)?,
+            Some(error) if is_too_large(error) => coverage.too_large += 1,
+            Some(error) if error.is_no_auth() => coverage.denied.add_in_lock(path),
+            Some(error) => return Err(error.clone().into()),
             None => return Err(error.into()),
         },
     }

@@ -9,6 +9,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use zk_client::{Client, Error, ErrorCode, ErrorKind};
 
 use super::child_path;
+use super::coverage::{Coverage, is_too_large};
 
 /// The limits on the nodes listed per request, and on the total length of their paths. By
 /// default, a server refuses more nodes.
@@ -77,45 +78,6 @@ impl Names {
 pub(crate) struct Listing {
     pub(crate) path: String,
     pub(crate) names: Names,
-}
-
-/// How much of the tree a scan has seen.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Coverage {
-    pub(crate) nodes: usize,
-    /// The number of subtrees and locks that were skipped because of `NoAuth`.
-    pub(crate) denied: usize,
-    /// The number of subtrees and recipes that were skipped because of a size limit.
-    pub(crate) too_large: usize,
-    /// Whether no node is left to visit.
-    pub(crate) is_finished: bool,
-}
-
-impl Coverage {
-    /// Returns whether something that the scan did not find is known to be absent.
-    pub(crate) fn is_complete(&self) -> bool {
-        self.is_finished && self.denied == 0 && self.too_large == 0
-    }
-
-    /// Counts a read that failed because of its node. Returns any other error.
-    pub(crate) fn skip(&mut self, error: &Error) -> Result<(), Error> {
-        match error {
-            _ if is_too_large(error) => self.too_large += 1,
-            _ if error.is_no_auth() => self.denied += 1,
-            _ => return Err(error.clone()),
-        }
-        Ok(())
-    }
-}
-
-fn is_too_large(error: &Error) -> bool {
-    matches!(
-        error.kind(),
-        ErrorKind::ReplyTooLarge { .. }
-            | ErrorKind::RequestTooLarge { .. }
-            // Servers limit the size of a batch and of its reply.
-            | ErrorKind::Server(ErrorCode::BAD_ARGUMENTS | ErrorCode::MARSHALLING_ERROR)
-    )
 }
 
 /// The number of nodes that would be at a node's depth if all subtrees branched like its ancestors.
@@ -214,7 +176,7 @@ impl Scan {
             }
             batch.push(node);
         }
-        let mut coverage = self.coverage;
+        let mut coverage = self.coverage.clone();
         let replies = match list(client, &batch, &mut coverage).await {
             Ok(replies) => replies,
             Err(error) => {
@@ -345,7 +307,7 @@ async fn list(
     let replies = replies.map(|(node, reply)| match reply {
         Ok(names) => Ok(Some(names)),
         Err(error) if error.is_no_node() && node.path != "/" => Ok(None),
-        Err(error) => coverage.skip(&error).map(|()| None),
+        Err(error) => coverage.skip_subtree(&node.path, error).map(|()| None),
     });
     replies.collect()
 }

@@ -297,3 +297,22 @@ async fn unreadable_holder_is_not_shown_as_an_orphan() {
     create_unreadable_contender(&client, &format!("/k/{CURATOR_PREFIX}lock-")).await;
     assert!(!fixture.run_ok("participants /k").contains("waits"));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unreadable_paths_are_counted_once_and_the_first_are_named() {
+    let fixture = Fixture::start();
+    let client = fixture.client().await;
+    create_unreadable_contender(&client, "/m/x-lock-").await;
+    create_contender(&client, "/m/y-lock-", "").await;
+    assert_ends_with(
+        &fixture.run_ok("explain /m"),
+        "  skipped 1 unreadable (NoAuth); use --auth\n    /m/x-lock-0000000000\n",
+    );
+
+    for _ in 0..4 {
+        create_unreadable_contender(&client, "/m/x-lock-").await;
+    }
+    let text = fixture.run_ok("explain /m");
+    assert_contains(&text, "skipped 5 unreadable");
+    assert_ends_with(&text, "    /m/x-lock-0000000003\n    and 2 more\n");
+}

@@ -7,9 +7,9 @@ use zk_recipes::guard::{FencingToken, LossReason};
 use zk_recipes::inspect::{Contenders, Participant};
 
 use super::{View, escape_line, with_bytes};
+use crate::inspect::coverage::Coverage;
 use crate::inspect::deadlock::{Cycle, Party};
 use crate::inspect::layout::{CLAIMS_SUFFIX, is_queue_item};
-use crate::inspect::scan::Coverage;
 use crate::inspect::{DeadlockCheck, participant_label};
 
 /// The maximum number of waits shown per cycle.
@@ -274,7 +274,7 @@ impl View for DeadlockCheck {
         }
         let Coverage {
             nodes,
-            denied,
+            ref denied,
             too_large,
             is_finished,
         } = self.coverage;
@@ -294,8 +294,16 @@ impl View for DeadlockCheck {
         if !is_finished {
             text += "  ran out of time; raise --scan-timeout\n";
         }
-        if denied > 0 {
-            text += &format!("  skipped {denied} unreadable (NoAuth); use --auth\n");
+        let unreadable = denied.count();
+        if unreadable > 0 {
+            text += &format!("  skipped {unreadable} unreadable (NoAuth); use --auth\n");
+        }
+        for path in denied.first_paths() {
+            text += &format!("    {}\n", escape_line(path.as_bytes()));
+        }
+        let unnamed = unreadable - denied.first_paths().len();
+        if unnamed > 0 {
+            text += &format!("    and {unnamed} more\n");
         }
         if too_large > 0 {
             text +=

@@ -38,13 +38,18 @@ export function duration(ms) {
   return minutes > 0 ? `${minutes} min ${seconds % 60} s` : `${seconds} s`;
 }
 
+function nameDenied({ denied, denied_paths: paths }) {
+  const others = denied > paths.length ? ` and ${number(denied - paths.length)} more` : "";
+  return paths.map(showPath).join(", ") + others;
+}
+
 export function scanSummary(scan) {
   const { nodes, previous_nodes: total, denied, too_large: tooLarge } = scan;
   return [
     scan.is_finished
       ? `Scanned ${count(nodes, "node")}.`
       : `Scanned ${count(nodes, "node")} ${total ? `of about ${number(total)}` : "so far"}.`,
-    denied > 0 ? ` Skipped ${count(denied, "unreadable path")} (NoAuth).` : "",
+    denied > 0 ? ` Skipped ${count(denied, "unreadable path")} (NoAuth): ${nameDenied(scan)}.` : "",
     tooLarge > 0 ? ` Skipped ${count(tooLarge, "path")} because of size limits.` : "",
   ].join("");
 }

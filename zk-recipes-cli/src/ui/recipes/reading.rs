@@ -11,10 +11,11 @@ use super::MAX_LOCK_BYTES;
 use super::discovery::Discovery;
 use super::report::{Recipe, Report, Row, RowBudget, coverage_json, cycle_json};
 use crate::failure::Failure;
+use crate::inspect::coverage::Coverage;
 use crate::inspect::deadlock::WaitGraph;
 use crate::inspect::layout::{self, Layout};
 use crate::inspect::occupancy::{self, OwnedNode};
-use crate::inspect::scan::{Coverage, Names};
+use crate::inspect::scan::Names;
 use crate::inspect::status::Status;
 use crate::inspect::{self, LockRead, MAX_ROWS, child_path, if_readable};
 use crate::output::view::RecipeStatus;
@@ -50,7 +51,7 @@ pub(super) async fn read_all(
         client,
         recipes: Vec::new(),
         graph: WaitGraph::default(),
-        coverage: discovery.scan.coverage,
+        coverage: discovery.scan.coverage.clone(),
         budget: RowBudget::new(found.len()),
         cost,
     };

@@ -6,9 +6,9 @@ use zk_recipes::discovery::ServiceInstance;
 use zk_recipes::inspect::Participant;
 
 use super::MAX_PATH_BYTES;
+use crate::inspect::coverage::Coverage;
 use crate::inspect::deadlock::{Cycle, Party};
 use crate::inspect::occupancy::OwnedNode;
-use crate::inspect::scan::Coverage;
 use crate::inspect::{child_path, is_reader, label, participant_label};
 use crate::output::view::SummaryRow;
 use crate::ui::load::millis;
@@ -183,7 +183,8 @@ pub(super) fn cycle_json(cycle: &Cycle) -> Value {
 pub(crate) fn coverage_json(coverage: &Coverage) -> Value {
     json!({
         "nodes": coverage.nodes,
-        "denied": coverage.denied,
+        "denied": coverage.denied.count(),
+        "denied_paths": coverage.denied.first_paths(),
         "too_large": coverage.too_large,
         "is_finished": coverage.is_finished,
         "is_complete": coverage.is_complete(),
