@@ -190,11 +190,8 @@ impl WaitGraph {
                 .locks
                 .values()
                 .filter(|lock| path.is_none_or(|p| p == &*lock.path));
-            let selected = selected.filter(|lock| {
-                let is_stuck = |id| forward.0.contains_key(id);
-                !lock.is_semaphore || lock.holders.keys().all(is_stuck)
-            });
             let mut pending: Sessions = selected
+                .filter(|lock| lock.may_be_stuck(&forward))
                 .flat_map(|lock| lock.holders.keys())
                 .copied()
                 .collect();
@@ -223,9 +220,33 @@ impl WaitGraph {
         }
         cycles
     }
+
+    /// Returns the paths for which [`cycles`](Self::cycles) finds a cycle that is not uncertain.
+    ///
+    /// `cycles` must be all the cycles of this graph.
+    #[cfg(any(feature = "ui", test))]
+    pub(crate) fn blocked_paths(&self, cycles: &[Cycle]) -> BTreeSet<&str> {
+        let locks = self.stuck_locks(false);
+        let forward = Edges::new(&locks, |lock| (&lock.waiters, &lock.holders));
+        let backward = Edges::new(&locks, |lock| (&lock.holders, &lock.waiters));
+        let certain = cycles.iter().filter(|cycle| !cycle.is_uncertain);
+        let waits = certain.flat_map(|cycle| &cycle.waits);
+        let blocked = backward.reachable(waits.map(|wait| wait.holder.session).collect());
+        self.locks
+            .values()
+            .filter(|lock| lock.may_be_stuck(&forward))
+            .filter(|lock| lock.holders.keys().any(|holder| blocked.contains(holder)))
+            .map(|lock| &*lock.path)
+            .collect()
+    }
 }
 
 impl Lock {
+    /// Returns `false` for a semaphore with a holder that is not among the waiters of `waits`.
+    fn may_be_stuck(&self, waits: &Edges<'_>) -> bool {
+        !self.is_semaphore || self.holders.keys().all(|id| waits.0.contains_key(id))
+    }
+
     /// Returns enough waits to name each holder and each waiter that is in `group`.
     fn waits_within(&self, group: &Sessions) -> Vec<Wait> {
         let members = |parties: &Parties| -> Vec<_> {
@@ -344,6 +365,27 @@ mod tests {
         ];
         assert_eq!(deadlocked(&locks, None), [vec![1, 2], vec![3, 4, 5]]);
         assert_eq!(deadlocked(&locks, Some("/f")), [[1, 2]]);
+    }
+
+    #[test]
+    fn blocked_paths_are_those_that_lead_to_a_certain_cycle() {
+        let locks: [Spec<'_>; 8] = [
+            ("/a", Mutex, &[1], &[2]),
+            ("/b", Mutex, &[2], &[1]),
+            ("/behind", Mutex, &[1], &[3]),
+            ("/far-behind", KazooLock, &[3], &[4]),
+            ("/behind-election", Mutex, &[4], &[5]),
+            ("/free", Mutex, &[6], &[1]),
+            ("/half-free", Semaphore, &[1, 6], &[7]),
+            ("/own", ReadWriteLock, &[8], &[8]),
+        ];
+        let graph = graph(&locks, 0);
+        let blocked = graph.blocked_paths(&graph.cycles(None));
+        assert_eq!(blocked, ["/a", "/b", "/behind", "/far-behind"].into());
+        for (path, ..) in locks {
+            let is_deadlocked = !deadlocked(&locks, Some(path)).is_empty();
+            assert_eq!(blocked.contains(path), is_deadlocked, "{path}");
+        }
     }
 
     #[test]

@@ -103,25 +103,25 @@ async fn add_lock(
     Ok(())
 }
 
-/// Returns the cycles in `first`, as selected by [`WaitGraph::cycles`].
+/// Returns the waits of `first` that lead to a cycle, if [`WaitGraph::cycles`] selects any.
 ///
 /// The locks were read at different times, so a cycle may never have existed as a whole. The locks
 /// of a cycle are therefore read again, and only waits that appear in both reads count.
-pub(crate) async fn confirm_cycles(
+pub(crate) async fn confirm_waits(
     client: &Client,
     first: &WaitGraph,
     path: Option<&str>,
     coverage: &mut Coverage,
-) -> Result<Vec<Cycle>, Failure> {
-    if first.cycles(path).is_empty() {
-        return Ok(Vec::new());
-    }
+) -> Result<WaitGraph, Failure> {
     let mut second = WaitGraph::default();
+    if first.cycles(path).is_empty() {
+        return Ok(second);
+    }
     for path in first.suspects() {
         add_lock(client, path, &mut second, coverage).await?;
     }
     second.intersect(first);
-    Ok(second.cycles(path))
+    Ok(second)
 }
 
 /// The result of checking whether a lock's holders are deadlocked.
@@ -183,8 +183,8 @@ impl DeadlockSearch {
                 add_lock(client, path, &mut graph, &mut scan.coverage).await?;
             }
             if !locks.is_empty() || cycles.is_none() {
-                cycles =
-                    Some(confirm_cycles(client, &graph, Some(focus), &mut scan.coverage).await?);
+                let waits = confirm_waits(client, &graph, Some(focus), &mut scan.coverage).await?;
+                cycles = Some(waits.cycles(Some(focus)));
             }
         }
         Ok(DeadlockCheck {

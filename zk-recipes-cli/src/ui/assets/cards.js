@@ -2,6 +2,7 @@
 
 import { h } from "./dom.js";
 import { duration, number, sentence } from "./format.js";
+import { NO_SESSION } from "./node.js";
 import { link, nodeLink } from "./route.js";
 import { badge, card, note, pathLink, row, table } from "./widgets.js";
 
@@ -49,20 +50,30 @@ function stateOf(member, { kind, is_open: isOpen }) {
   return member.state ?? (member.holds ? "holds" : "waits");
 }
 
-function heading(recipe, isDeadlocked) {
-  const { kind, holders, count: total } = recipe;
+/** Returns whether `member` is a contender with a persistent node, which no expiry removes. */
+export const isOrphan = (member) => member.holds !== undefined && member.session === NO_SESSION;
+
+/** Returns the remarks that `zk explain` adds to the state of a contender. */
+function remarksOn(member) {
+  const orphan = isOrphan(member) && "with no session (remains until deleted)";
+  return [member.ambiguity, orphan].filter(Boolean);
+}
+
+function heading(recipe) {
+  const { kind, holders, count: total, isInCycle, isBlocked } = recipe;
+  const mark = isInCycle ? "deadlock" : isBlocked && "holder deadlocked";
   const size = holders !== undefined && total > 1 && `, ${number(total)} in all`;
-  return [isDeadlocked && badge("deadlock", "bad"), h("span.muted", {}, kind, size)];
+  return [mark && badge(mark, "bad"), h("span.muted", {}, kind, size)];
 }
 
 const body = (recipe, rows) => h("div.rows", {}, KINDS[recipe.kind][1]({ ...recipe, rows }));
 
 /** Returns the card of `recipe`, with only the given `rows`. */
-export function recipeCard(recipe, rows, isDeadlocked) {
+export function recipeCard(recipe, rows) {
   const { path, count: total = 0 } = recipe;
   const element = card(
     pathLink(path),
-    heading(recipe, isDeadlocked),
+    heading(recipe),
     body(recipe, rows),
     total > rows.length && note(`Showing ${number(rows.length)} of ${number(total)}.`),
   );
@@ -72,8 +83,8 @@ export function recipeCard(recipe, rows, isDeadlocked) {
 }
 
 /** Returns the pieces of text that the card of `recipe` shows outside its rows. */
-export function cardWords(recipe, isDeadlocked) {
-  const element = h("div", {}, pathLink(recipe.path), heading(recipe, isDeadlocked));
+export function cardWords(recipe) {
+  const element = h("div", {}, pathLink(recipe.path), heading(recipe));
   element.append(body(recipe, []));
   const walker = document.createTreeWalker(element, NodeFilter.SHOW_TEXT);
   const words = [recipe.path];
@@ -83,21 +94,22 @@ export function cardWords(recipe, isDeadlocked) {
 
 /** The same for one row, apart from its number and age. It does not build the row. */
 export function rowWords(member, recipe) {
-  const { role, detail, ambiguity } = member;
+  const { role, detail } = member;
   const owner = member.path ? [ownerOf(member), sessionOf(member)] : [member.label];
-  return [stateOf(member, recipe), role, detail, ambiguity, ...owner];
+  return [stateOf(member, recipe), role, detail, ...remarksOn(member), ...owner];
 }
 
 const ownerOf = ({ label }) => label || "(no data)";
 
 function sessionOf({ session }) {
   if (session === null) return "session unknown";
-  return session === "0x0" ? "no session" : session;
+  return session === NO_SESSION ? "no session" : session;
 }
 
 function stateBadge(member, recipe) {
   const state = stateOf(member, recipe);
-  return member.ambiguity ? badge(`${state}?`, "warn") : badge(state, TONES[state] ?? "warn");
+  if (member.ambiguity) return badge(`${state}?`, "warn");
+  return badge(state, isOrphan(member) ? "warn" : (TONES[state] ?? "warn"));
 }
 
 function members(recipe) {
@@ -118,9 +130,11 @@ function members(recipe) {
 }
 
 function contenders(recipe) {
-  const caveat = (member) =>
-    note(`${member.label || member.session} ${stateOf(member, recipe)} ${member.ambiguity}.`);
-  return [members(recipe), recipe.rows.filter((member) => member.ambiguity).map(caveat)];
+  const caveats = (member) => {
+    const name = member.label || (isOrphan(member) ? `Contender ${member.place}` : member.session);
+    return remarksOn(member).map((remark) => note(`${name} ${stateOf(member, recipe)} ${remark}.`));
+  };
+  return [members(recipe), recipe.rows.map(caveats)];
 }
 
 function barrier(recipe) {

@@ -6,6 +6,9 @@ import { h } from "./dom.js";
 import { count, countInvisible, visible } from "./format.js";
 import { note } from "./widgets.js";
 
+/** The `ephemeralOwner` of a persistent node. */
+export const NO_SESSION = "0x0";
+
 const MAX_HEX_BYTES = 64 * 1024;
 const FORMATTERS = {
   JSON: indentJson,

@@ -1,7 +1,7 @@
 // The recipes view: possible deadlocks, then the recipes that match the filter, blocked ones first.
 
 import { get } from "./api.js";
-import { GROUPS, cardWords, groupOf, recipeCard, rowWords } from "./cards.js";
+import { GROUPS, cardWords, groupOf, isOrphan, recipeCard, rowWords } from "./cards.js";
 import { expireButton } from "./demo.js";
 import { h } from "./dom.js";
 import { focusedKey } from "./focus.js";
@@ -29,10 +29,15 @@ const UNCERTAIN_CYCLE = [
 
 export async function load() {
   const report = await get("recipes");
-  // A contender keeps its number when the filter hides those before it. As in `zk explain`, the
-  // first is 0.
-  for (const { holders, rows } of report?.recipes ?? []) {
-    if (holders !== undefined) rows.forEach((one, index) => (one.place = index));
+  if (!report) return null;
+  const inCycles = new Set(report.deadlocks.flatMap(({ waits }) => waits.map(({ lock }) => lock)));
+  const blocked = new Set(report.blocked_paths);
+  for (const recipe of report.recipes) {
+    recipe.isInCycle = inCycles.has(recipe.path);
+    recipe.isBlocked = blocked.has(recipe.path);
+    // A contender keeps its number when the filter hides those before it. As in `zk explain`, the
+    // first is 0.
+    if (recipe.holders !== undefined) recipe.rows.forEach((one, index) => (one.place = index));
   }
   return report;
 }
@@ -41,21 +46,17 @@ export function render(report, { params, status, placeholder }) {
   if (!report) return placeholder;
   const { filter = "", group } = params;
   const text = filter.trim().toLowerCase();
-  const stuck = new Set(report.deadlocks.flatMap(({ waits }) => waits.map((wait) => wait.lock)));
-  const rank = (recipe) => (stuck.has(recipe.path) ? 0 : urgency(recipe));
   const groupRank = (recipe) => GROUPS.indexOf(groupOf(recipe));
   const inGroup = report.recipes.filter((recipe) => !group || groupOf(recipe) === group);
   const matches = inGroup
-    .sort((a, b) => rank(a) - rank(b) || groupRank(a) - groupRank(b))
-    .map((recipe) => ({ recipe, rows: matchingRows(recipe, text, stuck.has(recipe.path)) }))
+    .sort((a, b) => urgency(a) - urgency(b) || groupRank(a) - groupRank(b))
+    .map((recipe) => ({ recipe, rows: matchingRows(recipe, text) }))
     .filter(({ rows }) => rows !== null);
   const pages = Math.ceil(matches.length / PAGE_CARDS);
   const page = Math.max(0, Math.min(wantedPage(matches, params), pages - 1));
   const cards = matches
     .slice(page * PAGE_CARDS, (page + 1) * PAGE_CARDS)
-    .map(({ recipe, rows }) =>
-      recipeCard(recipe, rows.slice(0, MAX_CARD_ROWS), stuck.has(recipe.path)),
-    );
+    .map(({ recipe, rows }) => recipeCard(recipe, rows.slice(0, MAX_CARD_ROWS)));
   return [
     h(
       "div.toolbar",
@@ -83,21 +84,24 @@ function wantedPage(matches, { page }) {
   return index >= 0 ? Math.floor(index / PAGE_CARDS) : parseInt(page, 10) || 0;
 }
 
-/** Returns 1 for a lock with waiters, 2 for another recipe that may be stuck, and otherwise 3. */
+/** Ranks deadlocks first, then locks with waiters, then other recipes that may be stuck. */
 function urgency(recipe) {
-  const { kind, holders, count: total, warnings = [] } = recipe;
+  const { kind, holders, count: total, rows, warnings = [] } = recipe;
+  if (recipe.isInCycle) return 0;
+  if (recipe.isBlocked) return 1;
   // The standbys of an election are meant to wait.
   const hasWaiters = kind !== "leader latch" && holders < total;
-  if (hasWaiters || kind === "crowded" || kind === "busy") return 1;
+  if (hasWaiters || kind === "crowded" || kind === "busy") return 2;
   const isClosed = recipe.is_set || (kind === "double barrier" && total > 0 && !recipe.is_open);
-  return isClosed || warnings.length > 0 || kind === "unreadable" ? 2 : 3;
+  const hasWarning = warnings.length > 0 || rows.some(isOrphan);
+  return isClosed || hasWarning || kind === "unreadable" ? 3 : 4;
 }
 
 /** Returns the rows to show for the lowercase filter `text`, or `null` if nothing matches. */
-function matchingRows(recipe, text, isDeadlocked) {
+function matchingRows(recipe, text) {
   const contains = (values) => values.some((value) => value?.toLowerCase().includes(text));
   const { rows } = recipe;
-  if (text === "" || contains(cardWords(recipe, isDeadlocked))) return rows;
+  if (text === "" || contains(cardWords(recipe))) return rows;
   const isMatch = (one) => contains(rowWords(one, recipe));
   if (!rows.some(isMatch)) return null;
   return rows.filter((one, index) => index < KEPT_ROWS || isMatch(one));

@@ -6,12 +6,11 @@ import { h } from "./dom.js";
 import { Editor } from "./editor.js";
 import { Form } from "./form.js";
 import { count, showPath } from "./format.js";
-import { describeSize, readNode, showData } from "./node.js";
+import { NO_SESSION, describeSize, readNode, showData } from "./node.js";
 import { childPath, parentPath } from "./path.js";
 import { link, nodeLink } from "./route.js";
 import { button } from "./widgets.js";
 
-const NO_SESSION = "0x0";
 /** The sizes of a `SharedCount` and of a `DistributedAtomicLong`. */
 const COUNTER_SIZES = [4, 8];
 

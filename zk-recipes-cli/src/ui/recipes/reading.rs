@@ -88,11 +88,13 @@ pub(super) async fn read_all(
 impl Reading<'_> {
     /// Checks for deadlocks, and completes the report. `failure` is why a lock was not read.
     async fn finish(mut self, discovery: &Discovery, mut failure: Option<Failure>) -> Report {
-        let confirmed = inspect::confirm_cycles(self.client, &self.graph, None, &mut self.coverage);
-        let cycles = confirmed.await.unwrap_or_else(|error| {
+        let confirmed = inspect::confirm_waits(self.client, &self.graph, None, &mut self.coverage);
+        let waits = confirmed.await.unwrap_or_else(|error| {
             failure = Some(error);
-            Vec::new()
+            WaitGraph::default()
         });
+        let cycles = waits.cycles(None);
+        let blocked = waits.blocked_paths(&cycles);
         self.coverage.too_large += cycles.len().saturating_sub(MAX_CYCLES);
         let cycles = |is_uncertain| {
             let cycles = cycles.iter().take(MAX_CYCLES);
@@ -110,6 +112,7 @@ impl Reading<'_> {
             recipes: self.recipes,
             deadlocks: cycles(false),
             uncertain_cycles: cycles(true),
+            blocked_paths: blocked.into_iter().map(str::to_owned).collect(),
             scan,
             error: failure
                 .map(|failure| format!("failed to check for deadlocks: {}", failure.message())),

@@ -27,6 +27,8 @@ pub(super) struct Report {
     pub(super) recipes: Vec<Recipe>,
     pub(super) deadlocks: Vec<Value>,
     pub(super) uncertain_cycles: Vec<Value>,
+    /// The locks whose waiters cannot proceed because of one of the `deadlocks`.
+    pub(super) blocked_paths: Vec<String>,
     pub(super) scan: Value,
     pub(super) error: Option<String>,
 }
