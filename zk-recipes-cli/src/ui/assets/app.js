@@ -164,7 +164,10 @@ addEventListener("keydown", (event) => {
   if (event.ctrlKey || event.metaKey || event.altKey) return;
   if (document.querySelector("dialog[open]")) return;
   if (event.target.matches("input")) {
-    if (event.key === "Escape") event.target.blur();
+    if (event.key !== "Escape" || event.isComposing) return;
+    // The browser would empty the box without an event, and the text would stay in effect.
+    event.preventDefault();
+    event.target.blur();
   } else if (Object.hasOwn(SHORTCUTS, event.key)) {
     event.preventDefault();
     SHORTCUTS[event.key]();

@@ -41,6 +41,15 @@ export class Form {
   #isPending = false;
   #hasInput;
 
+  static {
+    // A browser may refuse to cancel the event of a second Escape, but not the key itself. The key
+    // does not reach the dialog while the focus is outside it.
+    addEventListener("keydown", (event) => {
+      if (event.key !== "Escape" || event.isComposing) return;
+      [...forms].find((form) => form.#dialog.open)?.#onEscape(event);
+    });
+  }
+
   /**
    * Opens a form that stays open, with its input, until `finish` is called.
    * `hasInput` tells whether the user has typed anything.
@@ -62,10 +71,6 @@ export class Form {
       h("form.stack", { onsubmit }, this.#fields, this.#message, actions),
     );
     this.#dialog.addEventListener("click", ignoreRepeatedClick, { capture: true });
-    // A browser may refuse to cancel the event of a second Escape, but not the key itself.
-    this.#dialog.addEventListener("keydown", (event) => {
-      if (event.key === "Escape" && !event.isComposing) this.#onEscape(event);
-    });
     this.#dialog.addEventListener("cancel", (event) => this.#onEscape(event));
     dismissSuccesses();
     this.#open();
