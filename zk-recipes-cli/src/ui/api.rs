@@ -60,6 +60,7 @@ async fn status(State(console): Shared) -> Json<Value> {
         "state": state,
         "server": health.server.map(|server| server.to_string()),
         "last_disconnect": health.last_disconnect,
+        "reconnects": health.reconnects,
         "servers": console.servers,
         "allow_writes": console.allow_writes,
         "demo": console.demo.as_ref().map(demo::Demo::status),

@@ -21,6 +21,7 @@ const POLL_INTERVAL_MS = 1000;
 const MAX_SILENCE_MS = 3500;
 /** The age above which a view shows its age. A report on many recipes takes longer to refresh. */
 const MAX_AGE_MS = 5000;
+const AWAITING_UPDATE = "Connected again. This view is out of date until its next update.";
 const STATES = {
   connected: ["Connected", "good"],
   "read-only": ["Read-only server", "warn"],
@@ -36,6 +37,8 @@ const loaders = Object.fromEntries(
 let status = null;
 /** The error of the last status request, if it failed. */
 let statusError = null;
+/** When the last status request that found a problem was sent. */
+let problemAt = -Infinity;
 /** The selected item of a list that was last scrolled into view. */
 let revealed = null;
 
@@ -63,6 +66,7 @@ async function poll() {
   const interval = new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL_MS));
   // A hidden tab causes no load.
   if (!document.hidden) {
+    const sentAt = Date.now();
     try {
       status = await get("status", {}, MAX_SILENCE_MS);
       statusError = null;
@@ -73,6 +77,7 @@ async function poll() {
     } catch (error) {
       statusError = error;
     }
+    if (connectionProblem()) problemAt = sentAt;
     render();
   }
   interval.then(poll);
@@ -90,6 +95,12 @@ function connectionProblem() {
   }
   const reason = status.last_disconnect ? ` (${status.last_disconnect})` : "";
   return `Not connected to ZooKeeper${reason}. Retrying; recipes and nodes may be out of date.`;
+}
+
+/** Returns whether the data of a loader was read before the last outage ended. */
+function predatesOutage({ data, readAt }) {
+  // The count also reveals an outage that this page did not see.
+  return data !== null && (readAt < problemAt || data.reconnects < status?.reconnects);
 }
 
 function renderHeader(current) {
@@ -117,11 +128,14 @@ function render() {
   const problem = connectionProblem();
   const isSilent = silenceMs > MAX_SILENCE_MS;
   const ageMs = silenceMs + (data?.age_ms ?? 0);
+  // The ensemble view needs no session, so it stays current without a quorum.
+  const isOutdated = view !== "ensemble" && (problem || predatesOutage(loaders[view]));
   patch(document.getElementById("header"), renderHeader(view));
   patch(
     document.getElementById("alerts"),
     problem ? notice("bad", problem) : error && notice("bad", sentence(error.message)),
     isSilent && notice("warn", `This view was last updated ${duration(ageMs)} ago.`),
+    isOutdated && !problem && !error && !isSilent && notice("warn", AWAITING_UPDATE),
   );
   // A large view reaches this age before every refresh, so the label must not move the page.
   patch(
@@ -129,8 +143,7 @@ function render() {
     !isSilent && ageMs > MAX_AGE_MS && badge(`Updated ${duration(ageMs)} ago`),
   );
   const main = document.getElementById("view");
-  // The ensemble view needs no session, so it stays current without a quorum.
-  const isStale = statusError || error || isSilent || (problem && view !== "ensemble");
+  const isStale = statusError || error || isSilent || isOutdated;
   main.classList.toggle("stale", Boolean(isStale));
   const placeholder = problem ? empty("No data", "Waiting for a connection.") : empty("Loading…");
   patch(main, status ? VIEWS[view].render(data, { params, status, placeholder }) : placeholder);

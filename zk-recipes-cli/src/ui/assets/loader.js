@@ -22,6 +22,11 @@ export class Loader {
     return this.data ? Date.now() - this.#loadedAt : 0;
   }
 
+  /** The time at which `data` was read from ZooKeeper. */
+  get readAt() {
+    return this.#loadedAt - (this.data?.age_ms ?? 0);
+  }
+
   /** Loads the data for `params`, after the request in progress. */
   async load(params) {
     this.#nextParams = params;

@@ -116,6 +116,7 @@ impl Reading<'_> {
             scan,
             error: failure
                 .map(|failure| format!("failed to check for deadlocks: {}", failure.message())),
+            reconnects: self.client.health().reconnects,
         }
     }
 

@@ -31,6 +31,8 @@ pub(super) struct Report {
     pub(super) blocked_paths: Vec<String>,
     pub(super) scan: Value,
     pub(super) error: Option<String>,
+    /// Identifies the connection that the report was read on.
+    pub(super) reconnects: u64,
 }
 
 #[derive(Serialize)]
