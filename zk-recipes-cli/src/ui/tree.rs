@@ -44,6 +44,9 @@ pub(super) struct Selection {
     page: Option<usize>,
     #[serde(default)]
     reveal: String,
+    /// Whether to read the node even if there is a recent reply.
+    #[serde(default)]
+    fresh: bool,
 }
 
 #[derive(PartialEq)]
@@ -88,6 +91,9 @@ impl Tree {
             let mut cost = Cost::default();
             (read_node(client, &selection.path, &mut cost).await, cost)
         };
+        if selection.fresh {
+            self.reads.invalidate();
+        }
         let key = Key::Node(selection.path.clone());
         self.reads.get(key, read).await
     }

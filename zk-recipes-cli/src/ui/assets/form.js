@@ -98,6 +98,18 @@ export class Form {
     this.#submit.disabled = !maySubmit;
   }
 
+  /** Returns the result of `promise`. Until then, shows `text` and accepts no input. */
+  async waitFor(promise, text) {
+    this.#showMessage(notice("info", text));
+    this.#setDisabled(true);
+    try {
+      return await promise;
+    } finally {
+      this.#message.replaceChildren();
+      this.#setDisabled(false);
+    }
+  }
+
   /**
    * Sends `write`, and shows its outcome. Success calls `finish` with `success` and `nextUrl`.
    * If the node has changed, `onConflict` can `ask` what to do.
@@ -149,9 +161,13 @@ export class Form {
   #setPending(isPending) {
     this.#isPending = isPending;
     if (isPending) this.#showMessage(notice("info", PENDING));
-    this.#fields.disabled = isPending;
-    this.#submit.disabled = isPending;
+    this.#setDisabled(isPending);
     this.#cancel.textContent = isPending ? "Close" : "Cancel";
+  }
+
+  #setDisabled(isDisabled) {
+    this.#fields.disabled = isDisabled;
+    this.#submit.disabled = isDisabled;
   }
 
   #showMessage(element) {

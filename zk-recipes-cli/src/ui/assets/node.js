@@ -16,9 +16,12 @@ const FORMATTERS = {
   Hex: (bytes) => hexDump(bytes.subarray(0, MAX_HEX_BYTES)),
 };
 
-/** Returns a node's `path`, `bytes`, `stat` and `acl`. The parts that are denied are `null`. */
-export async function readNode(path) {
-  const { data, stat, acl } = await get("node", { path });
+/**
+ * Returns a node's `path`, `bytes`, `stat` and `acl`. The parts that are denied are `null`.
+ * The reply may be a second old, unless it must be `fresh`.
+ */
+export async function readNode(path, { fresh = false } = {}) {
+  const { data, stat, acl } = await get("node", { path, fresh });
   return { path, bytes: data === null ? null : fromBase64(data), stat, acl };
 }
 

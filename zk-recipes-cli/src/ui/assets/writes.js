@@ -76,9 +76,9 @@ function edit(node, prefersHex) {
       node = current;
       return save();
     };
-    const reload = () => {
-      node = current;
-      editor.load(current.bytes);
+    const reload = async () => {
+      node = await form.waitFor(readAgain(path), "Reading the node…");
+      editor.load(node.bytes);
       editor.focus();
     };
     form.ask(describeConflict(node, current), [
@@ -131,7 +131,7 @@ function remove(node) {
 /** Reads the node at `path` after a conflict. */
 async function readAgain(path) {
   const failure = `${showPath(path)} has changed since you opened it, and cannot be read again`;
-  const current = await readNode(path).catch((error) => {
+  const current = await readNode(path, { fresh: true }).catch((error) => {
     throw new Error(`${failure}: ${error.message}`);
   });
   if (!current.bytes) throw new Error(`${failure}: permission denied (NoAuth)`);
