@@ -70,8 +70,12 @@ impl Workload {
                 .connect(servers, &format!("worker-{number}"))
                 .await?;
             workload.repeat(&app, write_report);
-            workload.repeat(&app, use_gpu);
             workload.repeat(&app, move |client| join_batch(client, number));
+            // Sessions that contend for two locks at once would often form a harmless cycle.
+            let app = workload
+                .connect(servers, &format!("trainer-{number}"))
+                .await?;
+            workload.repeat(&app, use_gpu);
         }
         let mailer = workload.connect(servers, "mailer").await?;
         create_sample_nodes(&mailer.client).await?;
