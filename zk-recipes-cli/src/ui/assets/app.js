@@ -7,7 +7,7 @@
 import { adoptToken, get } from "./api.js";
 import { h, patch } from "./dom.js";
 import * as ensemble from "./ensemble.js";
-import { moveFocus } from "./focus.js";
+import { moveFocus, moveFocusInList, updateFocus } from "./focus.js";
 import { duration, sentence } from "./format.js";
 import { Loader } from "./loader.js";
 import * as recipes from "./recipes.js";
@@ -39,6 +39,7 @@ let status = null;
 let statusError = null;
 /** When the last status request that found a problem was sent. */
 let problemAt = -Infinity;
+let shownView = null;
 /** The selected item of a list that was last scrolled into view. */
 let revealed = null;
 
@@ -147,7 +148,10 @@ function render() {
   main.classList.toggle("stale", Boolean(isStale));
   const placeholder = problem ? empty("No data", "Waiting for a connection.") : empty("Loading…");
   patch(main, status ? VIEWS[view].render(data, { params, status, placeholder }) : placeholder);
+  if (view !== shownView) scrollTo(0, 0);
+  shownView = view;
   revealSelection();
+  updateFocus();
 }
 
 function revealSelection() {
@@ -172,6 +176,7 @@ const SHORTCUTS = {
   u: () => document.querySelector("[rel=up]")?.click(),
   t: toggleTheme,
 };
+const ARROWS = { ArrowDown: 1, ArrowUp: -1 };
 
 addEventListener("keydown", (event) => {
   if (event.ctrlKey || event.metaKey || event.altKey) return;
@@ -184,6 +189,8 @@ addEventListener("keydown", (event) => {
   } else if (Object.hasOwn(SHORTCUTS, event.key)) {
     event.preventDefault();
     SHORTCUTS[event.key]();
+  } else if (Object.hasOwn(ARROWS, event.key) && moveFocusInList(ARROWS[event.key])) {
+    event.preventDefault();
   }
 });
 addEventListener("hashchange", refresh);

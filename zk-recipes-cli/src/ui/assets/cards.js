@@ -66,7 +66,12 @@ function heading(recipe) {
   return [mark && badge(mark, "bad"), h("span.muted", {}, kind, size)];
 }
 
-const body = (recipe, rows) => h("div.rows", {}, KINDS[recipe.kind][1]({ ...recipe, rows }));
+function body(recipe, rows) {
+  const element = h("div.rows", {}, KINDS[recipe.kind][1]({ ...recipe, rows }));
+  // A browser makes a scrolling element a tab stop, which this one needs only if it has no links.
+  if (element.querySelector("a")) element.tabIndex = -1;
+  return element;
+}
 
 /** Returns the card of `recipe`, with only the given `rows`. */
 export function recipeCard(recipe, rows) {

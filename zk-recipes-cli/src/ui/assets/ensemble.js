@@ -28,7 +28,7 @@ export function render(report, { status, placeholder }) {
     card(
       "Servers",
       h("span.muted", {}, `${serving} of ${count(servers.length, "server")} known to be serving`),
-      h("div.wide", { id: "servers" }, table(HEADINGS, rows)),
+      h("div.wide", { id: "servers", "data-list": "" }, table(HEADINGS, rows)),
     ),
     h("div.stack", {}, servers.map(problems)),
     h(
@@ -85,5 +85,6 @@ function applications(apps) {
       session && expireButton(session),
     );
   const headings = ["Application", "Session", "Server", "Last error (past 10 s)", ""];
-  return card("Demo applications", null, h("div.wide", {}, table(headings, apps.map(appRow))));
+  const list = h("div.wide", { "data-list": "" }, table(headings, apps.map(appRow)));
+  return card("Demo applications", null, list);
 }

@@ -2,6 +2,7 @@
 
 import { post } from "./api.js";
 import { h } from "./dom.js";
+import { focusWhenShown, returnFocus } from "./focus.js";
 import { showPath } from "./format.js";
 import { announce, describeFailure, dismissSuccesses } from "./outcomes.js";
 import { requestRefresh, selectedPath } from "./route.js";
@@ -111,10 +112,10 @@ export class Form {
   }
 
   /**
-   * Sends `write`, and shows its outcome. Success calls `finish` with `success` and `nextUrl`.
+   * Sends `write`, and shows its outcome. Success calls `finish` with `success` and `next`.
    * If the node has changed, `onConflict` can `ask` what to do.
    */
-  async send(write, { success, nextUrl, onConflict }) {
+  async send(write, { success, next, onSuccess, onConflict }) {
     if (selectedPath() !== this.#path) {
       const path = showPath(this.#path);
       throw new Error(`the page no longer shows ${path}; go back to it, and try again`);
@@ -130,7 +131,10 @@ export class Form {
     }
     this.#setPending(false);
     requestRefresh();
-    if (!failure) return this.finish(success, nextUrl);
+    if (!failure) {
+      onSuccess?.();
+      return this.finish(success, next);
+    }
     const text = describeFailure(failure);
     this.#caveat = failure.isOutcomeUnknown ? text : earlierCaveat;
     this.#showMessage(notice("bad", text));
@@ -138,11 +142,18 @@ export class Form {
     if (failure.status === NODE_CHANGED) await onConflict();
   }
 
-  /** Closes the form with a notice. Goes to `nextUrl`, unless the user has moved on. */
-  finish(text, nextUrl) {
-    if (nextUrl && this.#dialog.open) location.assign(nextUrl);
+  /**
+   * Closes the form with a notice. Unless the user has moved on, goes to `next.url`, and focuses
+   * what `next.findFocus` returns there.
+   */
+  finish(text, next) {
+    const wasOpen = this.#dialog.open;
     this.#caveat = null;
     this.#dialog.close();
+    if (next && wasOpen) {
+      location.assign(next.url);
+      focusWhenShown(next.findFocus);
+    }
     this.#notice?.remove();
     forms.delete(this);
     announce("good", text);
@@ -192,6 +203,7 @@ export class Form {
 
   #onClose() {
     this.#dialog.remove();
+    returnFocus();
     if (this.#caveat) this.#announce(this.#isPending ? "info" : "bad", this.#caveat);
     else forms.delete(this);
   }

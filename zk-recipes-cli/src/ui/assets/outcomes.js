@@ -1,6 +1,7 @@
 // The notices that show the outcome of a write outside its dialog. None disappears by itself.
 
 import { h } from "./dom.js";
+import { returnFocus } from "./focus.js";
 import { sentence } from "./format.js";
 import { button, notice } from "./widgets.js";
 
@@ -8,7 +9,10 @@ const outcomes = document.getElementById("outcomes");
 
 /** Adds a notice, and returns it. */
 export function announce(tone, content, ...buttons) {
-  const dismiss = button("Dismiss", () => element.remove());
+  const dismiss = button("Dismiss", () => {
+    element.remove();
+    returnFocus();
+  });
   const element = notice(tone, h("span", {}, content), buttons, dismiss);
   outcomes.append(element);
   return element;

@@ -72,7 +72,7 @@ export function render(report, { params, status, placeholder }) {
       report.deadlocks.map((found) => cycle(found, status, DEADLOCK)),
       report.uncertain_cycles.map((found) => cycle(found, status, UNCERTAIN_CYCLE)),
     ),
-    h("div.grid", {}, cards),
+    h("div.grid", { "data-list": "" }, cards),
     matches.length === 0 && noMatches(report),
     pager(page, pages),
   ];
@@ -164,7 +164,7 @@ function cycle({ waits, count: total }, status, [element, title, explanation]) {
   };
   return h(
     element,
-    { "data-key": waits.map(keyOf).sort()[0] },
+    { "data-key": waits.map(keyOf).sort()[0], "data-list": "" },
     h("div.card-head", {}, h("h3", {}, title), h("span.muted", {}, explanation)),
     table([], waits.map(waitRow)),
     total > waits.length && note(`${number(total - waits.length)} not shown`),

@@ -76,7 +76,7 @@ export function render(data, { params, status, placeholder }) {
       h(
         "div.stack",
         { id: "node", "data-key": path },
-        node ? details(node, params, status) : pending("Node"),
+        node ? details(node, listing, params, status) : pending("Node"),
       ),
     ),
   ];
@@ -128,7 +128,7 @@ function results(search, selected) {
   return card(
     `${hasMore ? "First " : ""}${count(paths.length, "result")}${isPartial ? " so far" : ""}`,
     h("a", { href: nodeLink(selected) }, "Close"),
-    h("div.list", {}, paths.map(result)),
+    h("div.list", { "data-list": "" }, paths.map(result)),
     note(
       scanSummary(scan),
       isPartial && " The search is incomplete.",
@@ -160,13 +160,32 @@ function children(listing, params, placeholder) {
     title,
     h("span.muted", { id: "total" }, `${number(total)} ${total === 1 ? "child" : "children"}`),
     filter,
-    h("div.list", {}, listing.children.map(child)),
+    h("div.list", { "data-list": "" }, listing.children.map(child)),
     matches === 0 && note(total > 0 ? "No children match." : "No children."),
     pager(page, pages),
   );
 }
 
-function details(node, { as }, status) {
+/** Returns what follows the deletion of the selected node: its list stays as it is. */
+function afterDelete(listing, { path = "/", list, filter, search, text }) {
+  const place = list === "parent" ? { filter, page: listing?.page || null } : {};
+  const url = link("tree", { path: parentPath(path), ...place, search, text });
+  const key = search ? path : baseName(path);
+  const findFocus = () => {
+    const rows = document.querySelector(".list")?.children;
+    if (!rows) return null;
+    const others = [...rows].filter((one) => one.dataset.key !== key);
+    const neighbor = others.find((one) => one.dataset.key > key) ?? others.at(-1);
+    return neighbor ?? document.querySelector(".crumbs a:last-child");
+  };
+  const onSuccess = () => {
+    if (lastSearch?.paths) lastSearch.paths = lastSearch.paths.filter((one) => one !== path);
+  };
+  return { next: { url, findFocus }, onSuccess };
+}
+
+function details(node, listing, params, status) {
+  const { as } = params;
   const { error, bytes, stat, acl } = node;
   if (error) return card("Node", null, empty("Cannot read the node", error));
   const denied = (what) => empty("Permission denied (NoAuth)", `You may not read this ${what}.`);
@@ -175,7 +194,7 @@ function details(node, { as }, status) {
   const aclRow = ({ scheme, id, perms }) => row(id, mono(scheme), mono(id), mono(perms));
   return [
     bytes ? dataCard(bytes, as) : card("Data", null, denied("node’s data")),
-    status.allow_writes && stat && writeButtons(node, as === "Hex"),
+    status.allow_writes && stat && writeButtons(node, as === "Hex", afterDelete(listing, params)),
     card("Stat", null, stat ? h("dl", {}, Object.entries(stat).map(statRow)) : denied("Stat")),
     card("ACL", null, acl ? table(ACL_HEADINGS, acl.map(aclRow)) : denied("ACL")),
   ];

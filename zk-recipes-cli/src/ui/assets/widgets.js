@@ -46,12 +46,21 @@ export function filterBox(filter, label, placeholder = label) {
   });
 }
 
+/** Scrolls to the start of what a pager's link turns: the list of its card, or else the view. */
+function scrollToTop({ target }) {
+  const list = target.closest(".card")?.querySelector(".list");
+  if (list) list.firstElementChild?.scrollIntoView({ block: "nearest" });
+  else scrollTo(0, 0);
+}
+
 /** Returns the links that change the URL's `page`, if there are several pages. */
 export function pager(page, pages) {
   if (pages <= 1) return null;
   const pageLink = (label, target, rel) => {
     const href = target >= 0 && target < pages && relink({ page: target });
-    return h("a.button", { href, rel }, label);
+    // Without a `tabindex`, the link would lose the focus on reaching the last page.
+    const attributes = href ? { href, onclick: scrollToTop } : { tabindex: -1 };
+    return h("a.button", { ...attributes, rel }, label);
   };
   return h(
     "div.pager",

@@ -7,8 +7,8 @@ import { Editor } from "./editor.js";
 import { Form } from "./form.js";
 import { count, showPath } from "./format.js";
 import { NO_SESSION, describeSize, readNode, showData } from "./node.js";
-import { childPath, parentPath } from "./path.js";
-import { link, nodeLink } from "./route.js";
+import { childPath } from "./path.js";
+import { nodeLink } from "./route.js";
 import { button } from "./widgets.js";
 
 /** The sizes of a `SharedCount` and of a `DistributedAtomicLong`. */
@@ -18,14 +18,17 @@ const paragraph = (...content) => h("p", {}, content);
 
 const target = ({ path, stat }) => ({ path, version: stat.dataVersion, czxid: stat.cZxid });
 
-/** Returns the buttons that change `node`, whose Stat must be readable. */
-export function writeButtons(node, prefersHex) {
+/**
+ * Returns the buttons that change `node`, whose Stat must be readable.
+ * `afterDelete` has the `next` and `onSuccess` options of `Form.send`.
+ */
+export function writeButtons(node, prefersHex, afterDelete) {
   return h(
     "div.actions",
     {},
     node.bytes && button("Edit data", () => edit(node, prefersHex), { id: "edit" }),
     button("Add child", () => create(node.path), { id: "create" }),
-    node.path !== "/" && button("Delete", () => remove(node), { id: "delete" }),
+    node.path !== "/" && button("Delete", () => remove(node, afterDelete), { id: "delete" }),
   );
 }
 
@@ -40,7 +43,9 @@ function create(parent) {
   function send() {
     const path = childPath(parent, name.value);
     const write = { op: "create", path, data: toBase64(editor.bytes()) };
-    return form.send(write, { success: `Created ${showPath(path)}.`, nextUrl: nodeLink(path) });
+    const findFocus = () => document.querySelector(".list [aria-current]");
+    const next = { url: nodeLink(path), findFocus };
+    return form.send(write, { success: `Created ${showPath(path)}.`, next });
   }
 }
 
@@ -100,7 +105,7 @@ function describeRisk(before, after, isText) {
   return problem && `The node holds valid JSON, but your input does not parse: ${problem}`;
 }
 
-function remove(node) {
+function remove(node, afterDelete) {
   const { path } = node;
   const hint = paragraph("This cannot be undone. It fails if another client changes the node.");
   const form = new Form(`Delete ${showPath(path)}`, hint, "Delete", () => send(node));
@@ -118,7 +123,7 @@ function remove(node) {
       { op: "delete", ...target(seen) },
       {
         success: `Deleted ${showPath(path)}.`,
-        nextUrl: link("tree", { path: parentPath(path) }),
+        ...afterDelete,
         onConflict: async () => {
           const current = await readAgain(path);
           await askFirst(current, describeConflict(seen, current));
