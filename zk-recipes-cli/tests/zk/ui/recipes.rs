@@ -1,5 +1,6 @@
 //! Tests that the console and `zk explain` describe large trees and other clients correctly.
 
+use std::collections::BTreeSet;
 use std::process::Command;
 
 use serde_json::{Value, json};
@@ -244,4 +245,21 @@ async fn job_and_group_are_one_recipe_each() {
     let report = complete_report(&fixture);
     let kinds = Vec::from_iter(elements(&report["recipes"]).map(|recipe| &recipe["kind"]));
     assert_eq!(kinds, ["partitioned group", "scheduled job"]);
+}
+
+#[test]
+fn healthy_applications_of_the_demo_cannot_form_a_cycle() {
+    let console = Console::start(&Fixture::start(), &["--demo"]);
+    let sessions = |report: &Value, path: &str| -> BTreeSet<String> {
+        let recipes = elements(&report["recipes"]).filter(|recipe| recipe["path"] == path);
+        let rows = recipes.flat_map(|recipe| elements(&recipe["rows"]));
+        rows.map(|row| row["session"].to_string()).collect()
+    };
+    let locks = ["/locks/catalog", "/locks/report", "/semaphores/gpus"];
+    let report = console.wait_for("recipes", |report| {
+        locks.iter().all(|lock| sessions(report, lock).len() == 3)
+    });
+    // A session that contends for two of them would form a cycle now and then.
+    let all = locks.iter().flat_map(|lock| sessions(&report, lock));
+    assert_eq!(all.collect::<BTreeSet<_>>().len(), 9, "{report}");
 }

@@ -14,9 +14,11 @@ use crate::support::Process;
 
 /// The key under which WebDriver returns an element's id.
 const ELEMENT_KEY: &str = "element-6066-11e4-a52e-4f735466cecf";
+pub(super) const ARROW_DOWN: &str = "\u{e015}";
 pub(super) const BACKSPACE: &str = "\u{e003}";
 pub(super) const ENTER: &str = "\u{e007}";
 pub(super) const ESCAPE: &str = "\u{e00c}";
+pub(super) const TAB: &str = "\u{e004}";
 
 /// A browser, which exits on drop.
 pub(super) struct Browser {

@@ -5,9 +5,9 @@ use zk_client::CreateMode;
 
 use super::{Scene, sign_in};
 use crate::participants::{CURATOR_PREFIX, create_contender, create_unreadable_contender};
-use crate::support::Fixture;
+use crate::support::{Fixture, assert_contains};
 use crate::ui::Console;
-use crate::ui::webdriver::{Browser, ENTER};
+use crate::ui::webdriver::{Browser, ENTER, ESCAPE};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Chromium and chromedriver"]
@@ -31,6 +31,58 @@ async fn frozen_server_marks_the_data_as_stale_and_hides_the_previous_node() {
     scene.proxy.heal();
     browser.wait_for_text("main:not(.stale) pre", "second");
     browser.wait_for_text("#connection", "Connected");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Chromium and chromedriver"]
+async fn cards_from_before_an_outage_stay_stale_until_they_are_replaced() {
+    let scene = Scene::start().await;
+    let browser = &scene.browser;
+    // With this many, the pause between two reports outlasts a short outage.
+    scene.show_locks(200).await;
+    for (owner, is_disconnected) in [("after a freeze", false), ("after a reconnect", true)] {
+        if is_disconnected {
+            scene.proxy.refuse(true);
+            scene.proxy.disconnect_all();
+            browser.wait_for_text("#connection", "Disconnected");
+        } else {
+            scene.proxy.blackhole(true);
+            browser.wait_for_text("#connection", "Not responding");
+        }
+        let prefix = format!("/locks/n000/{CURATOR_PREFIX}lock-");
+        create_contender(&scene.client, &prefix, owner).await;
+        scene.proxy.heal();
+        if is_disconnected {
+            // The new page has not seen the outage.
+            (scene.console).wait_for("status", |status| status["state"] == "connected");
+            browser.reload();
+        }
+        browser.wait_for("all('main:not(.stale) [data-path]').length > 0");
+        let text = browser.eval("all('[data-path]')[0].textContent");
+        assert!(text.as_str().unwrap().contains(owner), "{text}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Chromium and chromedriver"]
+async fn escape_leaves_a_box_with_the_text_that_is_in_effect() {
+    let scene = Scene::start().await;
+    let browser = &scene.browser;
+    scene.show_locks(3).await;
+    for (route, input, text, rows) in [
+        ("recipes", "#filter", "n001", "[data-path]"),
+        ("tree?path=/locks", "#filter", "n001", ".list a"),
+        ("tree", "[name=search]", "n002", ".list [data-key$=n002]"),
+    ] {
+        browser.open(&format!("{}#/{route}", scene.console.base));
+        browser.wait_for_text(".list a, .chips a", "");
+        browser.type_into(input, &format!("{text}{ENTER}"));
+        browser.wait_for(&format!("all('{rows}').length === 1"));
+        browser.press(ESCAPE);
+        assert_eq!(browser.eval(&format!("all('{input}')[0].value")), text);
+        browser.press("j");
+        browser.wait_for_text(":focus", text);
+    }
 }
 
 #[test]
@@ -147,6 +199,36 @@ async fn cards_say_who_is_who_and_the_filter_finds_their_words() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Chromium and chromedriver"]
+async fn cards_mark_the_stuck_locks_that_explain_reports() {
+    let scene = Scene::start().await;
+    let browser = &scene.browser;
+    let ada = &scene.client;
+    let bob = &scene.fixture.client().await;
+    let eve = &scene.fixture.client().await;
+    for (lock, clients) in [("a", [ada, bob]), ("b", [bob, ada]), ("behind", [ada, eve])] {
+        for client in clients {
+            create_contender(client, &format!("/{lock}/{CURATOR_PREFIX}lock-"), "").await;
+        }
+    }
+    let create = ada.create("/orphan/x-lock-0000000001", "cron");
+    create.with_parents().await.unwrap();
+    create_unreadable_contender(ada, "/secret/x-lock-").await;
+
+    browser.wait_for_text("[data-path='/behind'] .card-head", "holder deadlocked");
+    let text = scene.fixture.run_ok("explain /behind");
+    assert_contains(&text, "possible deadlock");
+
+    let remark = "no session (remains until deleted)";
+    browser.wait_for_text("[data-path='/orphan']", remark);
+    browser.wait_for_text("[data-path='/orphan'] .badge.warn", "holds");
+    assert_contains(&scene.fixture.run_ok("explain /orphan"), remark);
+
+    let skipped = "Skipped 1 unreadable path (NoAuth): /secret/x-lock-0000000000.";
+    browser.wait_for_text(".notice", skipped);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Chromium and chromedriver"]
 async fn double_barrier_has_the_round_and_members_that_explain_shows() {
     const UUID: &str = "870f69b4-5e3c-4dcb-94b0-278556d7761f";
     let scene = Scene::start().await;
@@ -208,10 +290,10 @@ fn last_error_of_a_demo_application_clears() {
     browser.wait_for_text("[data-path='/semaphores/gpus']", "holds");
     browser.press("3");
     // Those that hold a lease lose it.
-    for worker in 1..=3 {
-        browser.click(&format!("[data-key=worker-{worker}] [data-action=expire]"));
+    for number in 1..=3 {
+        browser.click(&format!("[data-key=trainer-{number}] [data-action=expire]"));
     }
-    let has_error = "all('[data-key^=worker] .error').some((e) => e.textContent !== '–')";
+    let has_error = "all('[data-key^=trainer] .error').some((e) => e.textContent !== '–')";
     browser.wait_for(has_error);
     browser.wait_for(&format!("!{has_error}"));
 }

@@ -29,6 +29,14 @@ impl Scene {
         self.browser.eval("all('textarea')[0].value")
     }
 
+    /// Answers a conflict by reloading, and waits until the input is `expected`.
+    #[track_caller]
+    fn reload_input(&self, expected: &str) {
+        self.browser.click_button("Discard my input and reload");
+        let is_loaded = format!("all('textarea:focus')[0]?.value === '{expected}'");
+        self.browser.wait_for(&is_loaded);
+    }
+
     /// Submits the dialog, and waits until the proxy holds its request.
     fn submit_and_stall(&self, op: OpCode) {
         self.proxy.clear_requests();
@@ -152,10 +160,12 @@ async fn conflict_keeps_the_input_and_offers_to_overwrite_or_reload() {
     browser.type_into("textarea", " discarded");
     client.set_data("/a", "theirs").await.unwrap();
     browser.click(SUBMIT);
-    browser.click_button("Discard my input and reload");
+    browser.wait_for_text("dialog pre", "theirs");
+    client.set_data("/a", "newest").await.unwrap();
+    scene.reload_input("newest");
     browser.type_into("textarea", " and ours");
     browser.click(SUBMIT);
-    browser.wait_for_text("#node pre", "theirs and ours");
+    browser.wait_for_text("#node pre", "newest and ours");
 
     browser.click("#delete");
     client.set_data("/a", "third").await.unwrap();
@@ -187,7 +197,7 @@ async fn late_reply_goes_to_a_notice_and_not_to_the_next_dialog() {
     browser.click("#cancel");
     browser.click_button("Reopen");
     assert_eq!(scene.input(), "older");
-    browser.click_button("Discard my input and reload");
+    scene.reload_input("theirs");
     browser.type_into("textarea", "!");
     scene.submit_and_stall(OpCode::SET_DATA);
     browser.click("#cancel");
@@ -344,6 +354,38 @@ async fn escape_and_reload_ask_before_they_drop_input() {
     browser.click("#create");
     browser.type_into("[name=name]", "child");
     assert_eq!(browser.eval(asks_on_reload), true);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Chromium and chromedriver"]
+async fn escape_asks_every_time_while_the_focus_is_outside_the_dialog() {
+    let scene = Scene::start().await;
+    let browser = &scene.browser;
+    scene.edit("/a", b"old").await;
+    browser.type_into("textarea", "er");
+    for _ in 0..3 {
+        browser.eval("document.activeElement.blur()");
+        browser.press(ESCAPE);
+        browser.close_prompt(false);
+        assert_eq!(scene.input(), "older");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Chromium and chromedriver"]
+async fn reload_keeps_the_input_if_the_node_is_gone() {
+    let scene = Scene::start().await;
+    let browser = &scene.browser;
+    scene.edit("/a", b"old").await;
+    browser.type_into("textarea", "er");
+    scene.client.set_data("/a", "theirs").await.unwrap();
+    browser.click(SUBMIT);
+    browser.wait_for_text("dialog pre", "theirs");
+    scene.client.delete("/a").await.unwrap();
+    browser.click_button("Discard my input and reload");
+    browser.wait_for_text("dialog .bad", "cannot be read again");
+    browser.type_into("textarea", "!");
+    assert_eq!(scene.input(), "older!");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

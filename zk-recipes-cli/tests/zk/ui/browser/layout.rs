@@ -99,12 +99,9 @@ async fn page_follows_the_focused_row() {
 async fn cards_stay_in_place_while_a_large_report_ages() {
     let scene = Scene::start().await;
     let browser = &scene.browser;
-    for index in 0..200 {
-        let prefix = format!("/locks/n{index:03}/{CURATOR_PREFIX}lock-");
-        create_contender(&scene.client, &prefix, "").await;
-    }
+    scene.show_locks(200).await;
     let top = "all('.grid')[0].offsetTop";
-    browser.wait_for("all('.chips a')[0]?.textContent === 'All200' && all('#age *').length === 0");
+    browser.wait_for("all('#age *').length === 0");
     let before = browser.eval(top);
     browser.wait_for_text("#age", "Updated");
     assert_eq!(browser.eval(top), before);

@@ -3,6 +3,7 @@
 mod claims;
 mod edits;
 mod layout;
+mod place;
 
 use serde_json::json;
 use testkit::options::Options;
@@ -11,6 +12,7 @@ use zk_client::{Client, CreateMode};
 
 use super::Console;
 use super::webdriver::{Browser, ENTER};
+use crate::participants::{CURATOR_PREFIX, create_contender};
 use crate::support::{Fixture, Process, zk};
 
 fn sign_in(browser: &Browser, console: &Console) {
@@ -62,6 +64,16 @@ impl Scene {
             multi.create(format!("{parent}/n{index:03}"), "");
         }
         multi.commit().await.expect("the nodes are new");
+    }
+
+    /// Creates held mutexes named `/locks/n000` and so on, and waits until the page has them all.
+    async fn show_locks(&self, count: usize) {
+        for index in 0..count {
+            let prefix = format!("/locks/n{index:03}/{CURATOR_PREFIX}lock-");
+            create_contender(&self.client, &prefix, "").await;
+        }
+        let total = format!("all('.chips a')[0]?.textContent === 'All{count}'");
+        self.browser.wait_for(&total);
     }
 }
 
