@@ -81,12 +81,12 @@ install_release() {
     rm -rf "$download"
 }
 
-# Installs the newest tested releases, ZooKeeper 3.9.5 and Curator 5.9.0, in `$newest`.
+# Installs the newest releases that CI tests, ZooKeeper 3.9.5 and Curator 5.9.0, in `$newest`.
 newest=$target/apache/3.9.5
 step_jars() { install_release 3.9.5 4.3.0; }
 
-# The SDK on the oldest and newest supported ZooKeeper, and the interoperability tests on the
-# newest.
+# The SDK on ZooKeeper 3.6.3 and 3.9.5, and the interoperability tests on 3.9.5. The gate uses
+# Debian's 3.8.0. No step runs 3.10.0, which is tested only by hand.
 step_apache_releases() {
     step_jars
     install_release 3.6.3 3.5.3
