@@ -85,7 +85,7 @@ mod windows {
     pub(crate) fn log_limits() {
         tracing::warn!(
             "on Windows, zk-server is for development only: it does not fsync directories, so a \
-             power loss can lose acknowledged writes; use Linux in production"
+             power loss can lose acknowledged writes; use Apache ZooKeeper in production"
         );
     }
 
