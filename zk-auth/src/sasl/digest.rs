@@ -219,7 +219,7 @@ impl ClientExchange for Client {
         let token = token.ok_or_else(|| {
             SaslError::Rejected(
                 "the server rejected the SASL login; check the user name and password. ZooKeeper \
-                 3.10 rejects every password unless it has fips-mode=false"
+                 3.9.6 and later reject every password unless they have fips-mode=false"
                     .to_owned(),
             )
         })?;

@@ -51,7 +51,8 @@ impl<S: ReplyTo> SessionCore<S> {
                 Err(LoginError::Rejected(
                     "the server rejected the SASL login; check the user name and password or the \
                      keytab, and that the server uses the same mechanism; its log has the cause. \
-                     ZooKeeper 3.10 rejects every password unless it has fips-mode=false"
+                     ZooKeeper 3.9.6 and later reject every password unless they have \
+                     fips-mode=false"
                         .to_owned(),
                 ))
             }
