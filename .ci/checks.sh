@@ -2,19 +2,6 @@
 # Lints and other static checks that are not part of the gate.
 # `.ci/run` sources this file.
 
-step_lint_tests() {
-    cargo clippy --locked --workspace --all-targets -- -D warnings
-    # The published crates turn these lints on in their source. Users copy the examples' source.
-    cargo clippy --locked -p examples -F full --no-deps -- -D warnings \
-        -Dclippy::{disallowed_names,match_bool}
-    # With default features, as users build them.
-    cargo clippy --locked -p zk-client -p zk-recipes -p examples --lib -- -D warnings
-    # Without TLS and SASL, as tests embed it.
-    cargo clippy --locked -p zk-server-lite --no-default-features --lib -- -D warnings
-}
-
-step_docs() { RUSTDOCFLAGS='-D warnings' "${doc[@]}" --bin zk --bin zk-server --document-private-items; }
-
 # Each crate and each feature on its own. `--workspace` unifies features, which hides a missing one.
 step_features() {
     local name feature

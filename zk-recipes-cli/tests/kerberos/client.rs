@@ -7,7 +7,7 @@ use std::time::Duration;
 use testkit::options::Options;
 use testkit::process::Program;
 use testkit::proxy::Proxy;
-use testkit::wait::{WAIT_TIMEOUT, eventually, wait_until, with_timeout};
+use testkit::wait::{WAIT_TIMEOUT, eventually, wait_until};
 use zk_client::{Acl, Client, ErrorCode, ErrorKind, Id, Perms, SaslConfig, SessionState};
 use zk_recipes::InterProcessMutex;
 

@@ -2,6 +2,8 @@
 //!
 //! They need Debian's `krb5-kdc`, `krb5-admin-server`, `krb5-user` and `zookeeper` packages.
 
+#![allow(clippy::unwrap_used, reason = "a failed unwrap is a test failure")]
+
 mod client;
 mod kdc;
 mod quorum;

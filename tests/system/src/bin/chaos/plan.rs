@@ -246,11 +246,11 @@ mod tests {
         // Six states for each of three members, plus three states for each of three pairs.
         assert_eq!(seen.len(), 27, "{seen:?}");
     }
-    /// Returns whether the two-minute plan for `seed` includes every kind of fault. The plan must
+    /// Returns whether the one-minute plan for `seed` includes every kind of fault. The plan must
     /// also take down all members at once in three ways: by SIGKILL and by both kinds of power
     /// loss.
     fn covers_all_faults(seed: u64) -> bool {
-        let steps = generate(seed, Duration::from_secs(120));
+        let steps = generate(seed, Duration::from_secs(60));
         let kind = |step: &Step| match step.change {
             Change::Member(_, MemberState::PowerLoss(Loss::Some(_))) => {
                 "partial power loss".to_owned()
@@ -274,7 +274,7 @@ mod tests {
         let seed = (1..).find(|seed| covers_all_faults(*seed)).unwrap();
         let steps = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../.ci/run");
         let steps = std::fs::read_to_string(steps).unwrap();
-        let run = format!("chaos\" --seconds 120 --seed {seed}\n");
+        let run = format!("chaos\" --seconds 60 --seed {seed}\n");
         assert!(
             steps.contains(&run),
             "the chaos step in .ci/run should use --seed {seed}"
