@@ -21,3 +21,6 @@ pub mod recipe_fixture;
 pub mod recipe_support;
 pub mod server;
 pub mod session_fixture;
+
+// Cargo.toml says why this is a dependency.
+use clap_complete as _;

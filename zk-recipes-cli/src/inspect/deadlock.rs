@@ -224,7 +224,6 @@ impl WaitGraph {
     /// Returns the paths for which [`cycles`](Self::cycles) finds a cycle that is not uncertain.
     ///
     /// `cycles` must be all the cycles of this graph.
-    #[cfg(any(feature = "ui", test))]
     pub(crate) fn blocked_paths(&self, cycles: &[Cycle]) -> BTreeSet<&str> {
         let locks = self.stuck_locks(false);
         let forward = Edges::new(&locks, |lock| (&lock.waiters, &lock.holders));

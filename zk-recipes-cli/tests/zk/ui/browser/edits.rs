@@ -29,7 +29,7 @@ impl Scene {
         self.browser.eval("all('textarea')[0].value")
     }
 
-    /// Answers a conflict by reloading, and waits until the input is `expected`.
+    /// Resolves a conflict by reloading, and waits until the input is `expected`.
     #[track_caller]
     fn reload_input(&self, expected: &str) {
         self.browser.click_button("Discard my input and reload");
