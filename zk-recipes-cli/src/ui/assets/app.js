@@ -37,7 +37,7 @@ const loaders = Object.fromEntries(
 let status = null;
 /** The error of the last status request, if it failed. */
 let statusError = null;
-/** When the last status request that found a problem was sent. */
+/** When the last status request that found a problem with ZooKeeper was sent. */
 let problemAt = -Infinity;
 let shownView = null;
 /** The selected item of a list that was last scrolled into view. */
@@ -67,10 +67,11 @@ async function poll() {
   const interval = new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL_MS));
   // A hidden tab causes no load.
   if (!document.hidden) {
-    const sentAt = Date.now();
+    const sentAt = performance.now();
     try {
       status = await get("status", {}, MAX_SILENCE_MS);
       statusError = null;
+      if (connectionProblem()) problemAt = sentAt;
       const { view, params } = route();
       loaders[view].load(params);
       // Keeps the charts' history filled while another view is open.
@@ -78,7 +79,6 @@ async function poll() {
     } catch (error) {
       statusError = error;
     }
-    if (connectionProblem()) problemAt = sentAt;
     render();
   }
   interval.then(poll);

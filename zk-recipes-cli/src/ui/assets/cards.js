@@ -39,6 +39,8 @@ const TONES = {
   failed: "bad",
 };
 
+const ORPHAN_NOTE = "Persistent node: no session (remains until deleted).";
+
 export const GROUPS = [...new Set(Object.values(KINDS).map(([group]) => group))];
 
 export const groupOf = (recipe) => KINDS[recipe.kind][0];
@@ -52,12 +54,6 @@ function stateOf(member, { kind, is_open: isOpen }) {
 
 /** Returns whether `member` is a contender with a persistent node, which no expiry removes. */
 export const isOrphan = (member) => member.holds !== undefined && member.session === NO_SESSION;
-
-/** Returns the remarks that `zk explain` adds to the state of a contender. */
-function remarksOn(member) {
-  const orphan = isOrphan(member) && "with no session (remains until deleted)";
-  return [member.ambiguity, orphan].filter(Boolean);
-}
 
 function heading(recipe) {
   const { kind, holders, count: total, isInCycle, isBlocked } = recipe;
@@ -99,9 +95,10 @@ export function cardWords(recipe) {
 
 /** The same for one row, apart from its number and age. It does not build the row. */
 export function rowWords(member, recipe) {
-  const { role, detail } = member;
+  const { role, detail, ambiguity } = member;
   const owner = member.path ? [ownerOf(member), sessionOf(member)] : [member.label];
-  return [stateOf(member, recipe), role, detail, ...remarksOn(member), ...owner];
+  const notes = [ambiguity, isOrphan(member) ? ORPHAN_NOTE : null];
+  return [stateOf(member, recipe), role, detail, ...notes, ...owner];
 }
 
 const ownerOf = ({ label }) => label || "(no data)";
@@ -135,11 +132,13 @@ function members(recipe) {
 }
 
 function contenders(recipe) {
-  const caveats = (member) => {
-    const name = member.label || (isOrphan(member) ? `Contender ${member.place}` : member.session);
-    return remarksOn(member).map((remark) => note(`${name} ${stateOf(member, recipe)} ${remark}.`));
-  };
-  return [members(recipe), recipe.rows.map(caveats)];
+  const caveat = (member) =>
+    note(`${member.label || member.session} ${stateOf(member, recipe)} ${member.ambiguity}.`);
+  return [
+    members(recipe),
+    recipe.rows.some(isOrphan) && note(ORPHAN_NOTE),
+    recipe.rows.filter((member) => member.ambiguity).map(caveat),
+  ];
 }
 
 function barrier(recipe) {

@@ -6,6 +6,8 @@ export class Loader {
   data = null;
   /** The error of the last request, if it failed. */
   error = null;
+  /** When `data` was read from ZooKeeper, by `performance.now`, which is never set back. */
+  readAt = 0;
   #loadedAt = 0;
   #nextParams = null;
   #isLoading = false;
@@ -22,11 +24,6 @@ export class Loader {
     return this.data ? Date.now() - this.#loadedAt : 0;
   }
 
-  /** The time at which `data` was read from ZooKeeper. */
-  get readAt() {
-    return this.#loadedAt - (this.data?.age_ms ?? 0);
-  }
-
   /** Loads the data for `params`, after the request in progress. */
   async load(params) {
     this.#nextParams = params;
@@ -36,6 +33,7 @@ export class Loader {
     try {
       this.data = await this.#request(params);
       this.#loadedAt = Date.now();
+      this.readAt = performance.now() - (this.data?.age_ms ?? 0);
       this.error = null;
     } catch (error) {
       this.error = error;

@@ -9,9 +9,10 @@ const outcomes = document.getElementById("outcomes");
 
 /** Adds a notice, and returns it. */
 export function announce(tone, content, ...buttons) {
-  const dismiss = button("Dismiss", () => {
+  const dismiss = button("Dismiss", ({ detail: clicks }) => {
     element.remove();
-    returnFocus();
+    // A mouse user could not see where the focus went.
+    if (clicks === 0) returnFocus();
   });
   const element = notice(tone, h("span", {}, content), buttons, dismiss);
   outcomes.append(element);

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use zk_client::{Client, Error};
 
 use super::MAX_PATH_BYTES;
+use crate::inspect::coverage::{Coverage, Denied};
 use crate::inspect::layout::{self, Layout, Recipes};
 use crate::inspect::scan::{Listing, Scan};
 use crate::inspect::{Usage, occupancy, status};
@@ -23,11 +24,12 @@ const LONG_NAME_BYTES: usize = 1 << 10;
 
 /// A scan for recipes that starts over whenever it has finished.
 pub(super) struct Discovery {
-    pub(super) scan: Scan,
+    scan: Scan,
     pub(super) started_at: Instant,
     found: Recipes,
     /// What the previous scan found, which is shown until this one has finished.
     previous: Recipes,
+    previous_denied: Denied,
     pub(super) previous_nodes: Option<usize>,
     /// Whether any scan has seen a long name.
     pub(super) has_long_names: bool,
@@ -40,6 +42,7 @@ impl Discovery {
             started_at: Instant::now(),
             found: Recipes::new(),
             previous: Recipes::new(),
+            previous_denied: Denied::default(),
             previous_nodes: None,
             has_long_names: false,
         }
@@ -53,6 +56,15 @@ impl Discovery {
         }
     }
 
+    /// Like its recipes, the paths that the previous scan skipped stay until this one has finished.
+    pub(super) fn coverage(&self) -> Coverage {
+        let mut coverage = self.scan.coverage.clone();
+        if !coverage.is_finished && coverage.denied.count() < self.previous_denied.count() {
+            coverage.denied = self.previous_denied.clone();
+        }
+        coverage
+    }
+
     /// Scans until the load that is allowed in `budget` is used up.
     pub(super) async fn advance(
         &mut self,
@@ -63,6 +75,7 @@ impl Discovery {
         if self.scan.coverage.is_finished && self.started_at.elapsed() >= MIN_SCAN_INTERVAL {
             *self = Self {
                 previous: mem::take(&mut self.found),
+                previous_denied: mem::take(&mut self.scan.coverage.denied),
                 previous_nodes: Some(self.scan.coverage.nodes),
                 has_long_names: self.has_long_names,
                 ..Self::new()

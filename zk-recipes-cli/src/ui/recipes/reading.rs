@@ -51,7 +51,7 @@ pub(super) async fn read_all(
         client,
         recipes: Vec::new(),
         graph: WaitGraph::default(),
-        coverage: discovery.scan.coverage.clone(),
+        coverage: discovery.coverage(),
         budget: RowBudget::new(found.len()),
         cost,
     };

@@ -9,7 +9,7 @@ use testkit::python;
 use testkit::wait::WAIT_TIMEOUT;
 
 use super::Console;
-use crate::participants::{CURATOR_PREFIX, create_contender};
+use crate::participants::{CURATOR_PREFIX, create_contender, create_unreadable_contender};
 use crate::support::{Fixture, Process, assert_contains};
 
 fn elements(array: &Value) -> impl Iterator<Item = &Value> {
@@ -262,4 +262,24 @@ fn healthy_applications_of_the_demo_cannot_form_a_cycle() {
     // A session that contends for two of them would form a cycle now and then.
     let all = locks.iter().flat_map(|lock| sessions(&report, lock));
     assert_eq!(all.collect::<BTreeSet<_>>().len(), 9, "{report}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits for a second scan of 6,000 nodes"]
+async fn unreadable_path_stays_in_the_report_during_the_next_scan() {
+    let fixture = Fixture::start();
+    let client = fixture.client().await;
+    let mut multi = client.multi();
+    multi.create("/data", "");
+    for index in 0..6_000 {
+        multi.create(format!("/data/n{index}"), "");
+    }
+    multi.commit().await.unwrap();
+    create_unreadable_contender(&client, "/data/z/secret-").await;
+    let console = Console::start(&fixture, &[]);
+    let report = console.wait_for("recipes", |report| {
+        report["scan"]["previous_nodes"].is_number() && report["scan"]["is_finished"] == false
+    });
+    let paths = &report["scan"]["denied_paths"];
+    assert_eq!(*paths, json!(["/data/z/secret-0000000000"]));
 }

@@ -50,15 +50,18 @@ async fn focus_stays_in_the_view_after_an_action() {
     browser.type_into("textarea", "data");
     browser.click("dialog .primary");
     browser.wait_for_text("#node pre", "data");
-    browser.wait_for_text(":focus", "Edit data");
-    browser.click_button("Dismiss");
-    browser.wait_for_text(":focus", "Edit data");
+    browser.wait_for_text("button:focus", "Edit data");
+    browser.type_into("#outcomes button", ENTER);
+    browser.wait_for_text("button:focus", "Edit data");
 
     browser.click("#create");
     browser.type_into("[name=name]", &format!("child{ENTER}"));
     browser.wait_for_text(".list :focus", "child");
     scene.delete_row("child", "/a/child");
     browser.wait_for_text(".crumbs :focus", "a");
+    // After a click, no control may take the next key unseen.
+    browser.click_button("Dismiss");
+    assert_eq!(browser.eval("document.activeElement.tagName"), "BODY");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -104,5 +107,24 @@ async fn list_is_one_tab_stop_and_arrows_reach_every_link() {
         }
         browser.press(TAB);
         assert_eq!(browser.eval(focused), "Next");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Chromium and chromedriver"]
+async fn keys_resume_where_the_focused_row_was() {
+    let scene = Scene::start().await;
+    let browser = &scene.browser;
+    let focused = "document.activeElement.textContent";
+    scene.create_children("/items", 10).await;
+    browser.open(&format!("{}#/tree?path=/items", scene.console.base));
+    browser.wait_for_text(".list", "n009");
+    browser.eval("all('.list a')[4].focus()");
+    for (row, key) in [(4, TAB), (5, ARROW_DOWN), (6, "j")] {
+        let deleted = scene.client.delete(format!("/items/n00{row}"));
+        deleted.await.unwrap();
+        browser.wait_for("document.activeElement === document.body");
+        browser.press(key);
+        assert_eq!(browser.eval(focused), format!("n00{}", row + 1));
     }
 }
