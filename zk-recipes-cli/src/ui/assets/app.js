@@ -148,10 +148,16 @@ function render() {
   main.classList.toggle("stale", Boolean(isStale));
   const placeholder = problem ? empty("No data", "Waiting for a connection.") : empty("Loading…");
   patch(main, status ? VIEWS[view].render(data, { params, status, placeholder }) : placeholder);
-  if (view !== shownView) scrollTo(0, 0);
-  shownView = view;
   revealSelection();
   updateFocus();
+}
+
+/** Shows another view from its top. On a return, the browser restores the position instead. */
+function onNavigate() {
+  const { view } = route();
+  if (view !== shownView && history.state === null) scrollTo(0, 0);
+  shownView = view;
+  history.replaceState("visited", "");
 }
 
 function revealSelection() {
@@ -194,6 +200,7 @@ addEventListener("keydown", (event) => {
   }
 });
 addEventListener("hashchange", refresh);
+addEventListener("hashchange", onNavigate);
 addEventListener("refresh", refresh);
 document.addEventListener("visibilitychange", () => {
   if (!document.hidden) refresh();
@@ -203,4 +210,5 @@ const systemTheme = matchMedia("(prefers-color-scheme: dark)").matches ? "dark" 
 document.documentElement.dataset.theme = localStorage.getItem("theme") ?? systemTheme;
 adoptToken();
 render();
+onNavigate();
 poll();
