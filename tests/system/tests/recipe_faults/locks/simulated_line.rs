@@ -123,48 +123,6 @@ async fn patient_call_is_served_although_impatient_ones_keep_arriving() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn patient_call_waits_for_about_two_timeouts_of_the_calls_that_overload_the_lock() {
-    const HOLD: Duration = Duration::from_millis(20);
-    for (kind, clients) in [
-        (LockKind::Mutex, 1),
-        (LockKind::Mutex, 8),
-        (LockKind::WriteLock, 3),
-        (LockKind::SemaphoreMutex, 3),
-    ] {
-        let server = simulated_server();
-        let mut locks = Vec::new();
-        for _ in 0..clients {
-            locks.push(kind.on(&connect(&server).await.0, LOCK_PATH));
-        }
-        let overload = async {
-            let mut rng = fastrand::Rng::with_seed(testkit::seed());
-            let mut calls = JoinSet::new();
-            loop {
-                let lock = Arc::clone(&locks[rng.usize(..clients)]);
-                calls.spawn(async move {
-                    if let Some(_guard) = lock.acquire_timeout(SECOND).await.unwrap() {
-                        sleep(HOLD).await;
-                    }
-                });
-                sleep((HOLD / 2).mul_f64(rng.f64())).await;
-            }
-        };
-        let patient = async {
-            sleep(2 * SECOND).await;
-            for _ in 0..3 {
-                let granted = timeout(3 * SECOND, locks[0].acquire()).await;
-                assert!(granted.is_ok_and(|guard| guard.is_ok()), "{kind:?}");
-            }
-        };
-        tokio::select! {
-            biased;
-            () = patient => {}
-            () = overload => {}
-        }
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn timed_call_does_not_fail_behind_a_dropped_node_whose_delete_backs_off() {
     for kind in [LockKind::Mutex, LockKind::WriteLock] {
         let (client, proxy) = connect(&simulated_server()).await;

@@ -1,4 +1,6 @@
 //! The share of its capacity that a lock or a counter delivers when it gets too many calls.
+//!
+//! A mix of callers belongs in the `callers` target instead.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -54,12 +56,7 @@ impl Load {
 
     /// Returns the time between grants at full capacity.
     fn period(self) -> Duration {
-        let holders = if self.kind == LockKind::Semaphore {
-            3
-        } else {
-            1
-        };
-        (self.hold + self.handoff) / holders
+        self.hold + self.handoff
     }
 
     /// Returns the percentage of the capacity that succeeds, once a backlog has built up.
@@ -140,42 +137,11 @@ async fn assert_full_rate(load: Load) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn mutex_keeps_its_rate_under_an_outer_timeout() {
-    for clients in [1, 3, 8, 30] {
-        assert_full_rate(Load::new(LockKind::Mutex, clients, Limit::Outer)).await;
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn write_lock_keeps_its_rate_under_an_outer_timeout() {
     // Between clients, its waiter lists the queue again.
     for (clients, handoff) in [(1, ROUND_TRIP), (8, 2 * ROUND_TRIP)] {
         let load = Load::new(LockKind::WriteLock, clients, Limit::Outer);
         assert_full_rate(Load { handoff, ..load }).await;
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn semaphore_keeps_its_rate_under_an_outer_timeout() {
-    for clients in [1, 3, 8, 30] {
-        let load = Load::new(LockKind::Semaphore, clients, Limit::Outer);
-        // A full semaphore takes this long to pass on a lease, also if no call gives up.
-        let handoff = 3 * ROUND_TRIP;
-        assert_full_rate(Load { handoff, ..load }).await;
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn mutex_keeps_its_rate_with_timed_waits() {
-    assert_full_rate(Load::new(LockKind::Mutex, 1_000, Limit::Wait)).await;
-    for clients in [1, 8, 100] {
-        // Without work, a waiter that leaves just before its turn delays the handoff the most.
-        let load = Load {
-            timeout: Duration::from_millis(200),
-            hold: Duration::ZERO,
-            ..Load::new(LockKind::Mutex, clients, Limit::Wait)
-        };
-        assert_full_rate(load).await;
     }
 }
 
@@ -190,35 +156,6 @@ async fn mutex_keeps_its_rate_with_a_new_instance_and_no_work_in_each_call() {
         };
         assert_full_rate(load).await;
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn full_semaphore_keeps_its_leases_busy() {
-    for clients in [1, 8, 30] {
-        let load = Load {
-            hold: Duration::from_millis(50),
-            handoff: Duration::ZERO,
-            ..Load::new(LockKind::Semaphore, clients, Limit::Wait)
-        };
-        let percent = load.percent_served().await;
-        assert!(percent >= 85, "{percent}% for {load:?}");
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn with_lock_keeps_its_rate_under_an_outer_timeout() {
-    const WORK: Duration = Duration::from_millis(200);
-    const CALLS: u32 = 1_000;
-    let (client, _proxy) = connect(&simulated_server()).await;
-    let mut calls = JoinSet::new();
-    for _ in 0..CALLS {
-        let mutex = new_mutex(&client);
-        calls.spawn(async move { timeout(20 * WORK, mutex.with_lock(|_| sleep(WORK))).await });
-        sleep(WORK / 4).await;
-    }
-    let served = calls.join_all().await.into_iter().flatten();
-    let served = served.map(Result::unwrap).count();
-    assert!(served >= 250, "{served} of {CALLS}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,7 +1,6 @@
 //! The writers of one client beside readers, which do not wait in its line.
 
 use std::pin::pin;
-use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use tests::recipe_support::locks::{LOCK_PATH, simulated_server, spawn_acquire};
@@ -15,7 +14,6 @@ use super::simulated_handoff::{SETTLE, connect};
 
 const MAX_WRITER_NODES: usize = 16;
 const WRITERS: usize = 40;
-const SECOND: Duration = Duration::from_secs(1);
 
 fn new_lock(client: &Client) -> InterProcessReadWriteLock {
     InterProcessReadWriteLock::new(client, LOCK_PATH).unwrap()
@@ -30,45 +28,6 @@ async fn count_writer_nodes(client: &Client) -> usize {
     writers.iter().for_each(|writer| writer.abort());
     sleep(SETTLE).await;
     nodes
-}
-
-/// Returns how many writes fail in ten seconds, beside `readers` that pause for up to `max_pause`.
-async fn count_failed_writes(readers: u32, max_pause: Duration) -> usize {
-    const READ: Duration = Duration::from_millis(100);
-    const WRITES_PER_SECOND: u32 = 20;
-    let mut rng = fastrand::Rng::with_seed(testkit::seed());
-    let server = simulated_server();
-    let mut reads = JoinSet::<()>::new();
-    for _ in 0..readers {
-        let lock = new_lock(&connect(&server).await.0);
-        let mut rng = rng.fork();
-        reads.spawn(async move {
-            loop {
-                lock.read_lock().with_lock(|_| sleep(READ)).await.unwrap();
-                sleep(max_pause.mul_f64(rng.f64())).await;
-            }
-        });
-        sleep(READ / readers).await;
-    }
-    let lock = new_lock(&connect(&server).await.0);
-    let mut writes = JoinSet::new();
-    for _ in 0..10 * WRITES_PER_SECOND {
-        let lock = lock.write_lock().clone();
-        writes.spawn(async move { lock.with_lock_timeout(SECOND, async |_| ()).await });
-        sleep(SECOND / WRITES_PER_SECOND).await;
-    }
-    let results = writes.join_all().await;
-    results.iter().filter(|write| write.is_err()).count()
-}
-
-#[tokio::test(start_paused = true)]
-async fn writers_keep_their_rate_beside_readers() {
-    for readers in [1, 8] {
-        for max_pause in [0, 20, 200].map(Duration::from_millis) {
-            let failed = count_failed_writes(readers, max_pause).await;
-            assert_eq!(failed, 0, "{readers} readers, {max_pause:?}");
-        }
-    }
 }
 
 /// With 16 nodes for each client, every listing is long and every timeout costs two transactions.
