@@ -21,8 +21,11 @@ use crate::operation::Operation;
 ///
 /// Contenders are served in the order of their nodes: a reader waits for the writers ahead of it,
 /// and a writer for everyone ahead. A writer has no node while it
-/// [waits in memory](crate::InterProcessMutex#many-waiters), so a later reader can go first. While
-/// its writers see readers, the first 16 waiting writers of a client have nodes.
+/// [waits in memory](crate::InterProcessMutex#many-waiters), so a later reader can go first.
+///
+/// Readers and batches of a client's writers alternate, and get about equal time. When a writer
+/// sees a reader, the client's waiting writers get nodes: up to 16 at first, and then as many as
+/// would have fit into the last batch's wait, from 4 to 16. Later writers wait for the next batch.
 ///
 /// The node layout is compatible with Curator's `InterProcessReadWriteLock`.
 ///
