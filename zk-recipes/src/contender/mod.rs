@@ -396,10 +396,17 @@ impl Contender {
     ///
     /// Cancel safe. The node is deleted in the background.
     pub(crate) async fn enqueue(queue: &Arc<WaitQueue>) -> Result<Self, AttemptError> {
+        Self::enqueue_as(queue, queue.rules.lock_name()).await
+    }
+
+    /// Like [`enqueue`](Self::enqueue), with a `lock_name` that ends with the queue's own.
+    pub(crate) async fn enqueue_as(
+        queue: &Arc<WaitQueue>,
+        lock_name: &str,
+    ) -> Result<Self, AttemptError> {
         let client = &queue.client;
         let connection = ConnectionMonitor::new(client);
         let data = queue.data();
-        let lock_name = queue.rules.lock_name();
         let list = || child_names(client, queue.path());
         let (node, prefetched) =
             OwnedNode::create_and_list(client, queue.path(), lock_name, &data, list).await?;

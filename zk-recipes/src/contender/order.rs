@@ -49,6 +49,9 @@ const CONTENDER_NAMES: [&str; 6] = [
 pub(crate) const SEMAPHORE_CHILDREN: [&str; 2] = ["locks", "leases"];
 /// The node name used by Curator's semaphore leases.
 pub(crate) const LEASE_NAME: &str = "lease-";
+/// The node name in a semaphore's internal lock of a call for several leases. It ends with
+/// [`LOCK_NAME`], which is all that a contender reads.
+pub(crate) const MANY_LOCK_NAME: &str = "many-lock-";
 /// The suffix that kazoo's `Semaphore` appends to its path to get the path of its internal lock.
 #[cfg(feature = "inspect")]
 pub(crate) const KAZOO_SEMAPHORE_SUFFIX: &str = "-__lock__";

@@ -130,8 +130,9 @@ impl InterProcessSemaphoreV2 {
 
     /// Acquires several leases and returns one guard for all of them.
     ///
-    /// The leases are acquired one at a time. Until all of them are acquired, the caller keeps the
-    /// ones it already has, and later callers have to wait.
+    /// Once the call is first in the queue, it creates a node for each lease, up to 64 at a time, and
+    /// waits until they all fit. Later callers cannot take those leases meanwhile.
+    /// [`participants`](Self::participants) lists the call once for each node.
     ///
     /// # Errors
     ///
@@ -148,7 +149,7 @@ impl InterProcessSemaphoreV2 {
 
     /// Like [`acquire_many`](Self::acquire_many), but waits for at most `timeout`.
     ///
-    /// On timeout, releases any leases acquired so far.
+    /// A call that times out after it was first has written two transactions for each lease.
     ///
     /// # Errors
     ///

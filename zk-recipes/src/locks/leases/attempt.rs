@@ -6,6 +6,7 @@ use futures_util::FutureExt as _;
 
 use super::{AcquireError, Semaphore};
 use crate::contender::Contender;
+use crate::contender::order::{LOCK_NAME, MANY_LOCK_NAME};
 use crate::guard::hold::Hold;
 use crate::line::Turn;
 use crate::session::{AttemptError, ConnectionMonitor, WaitTimeout};
@@ -63,7 +64,11 @@ impl Semaphore {
             }
         }
 
-        let mut lock = Contender::enqueue(&self.locks).await?;
+        let lock_name = match requested {
+            1 => LOCK_NAME,
+            _ => MANY_LOCK_NAME,
+        };
+        let mut lock = Contender::enqueue_as(&self.locks, lock_name).await?;
         if !lock.wait_turn(turn_timeout).await? {
             lock.leave().await?;
             return Ok(Waited::Behind);

@@ -1,5 +1,6 @@
 //! Creating lease nodes, listing them, and waiting until they are granted.
 
+use futures_util::future::try_join_all;
 use zk_client::Client;
 
 use super::usage::{Usage, count_newer};
@@ -12,6 +13,9 @@ use crate::guard::hold_task::LastRead;
 use crate::session::{AttemptError, ConnectionMonitor, WaitTimeout};
 use crate::znode::is_unreadable;
 use crate::znode::owned_node::OwnedNode;
+
+/// How many lease nodes a call creates together. A shared limit does not bound what it requests.
+const MAX_PIPELINED_CREATES: u32 = 64;
 
 /// The nodes that determine whether a lease can be granted.
 #[derive(Debug)]
@@ -27,7 +31,7 @@ impl Semaphore {
     /// Acquires `requested` leases. To wait, `client` must be bound to the session of the internal
     /// mutex.
     ///
-    /// On timeout, releases any leases taken so far and returns `None`.
+    /// On timeout, deletes the call's lease nodes and returns `None`.
     pub(super) async fn take_leases(
         &self,
         client: &Client,
@@ -35,10 +39,14 @@ impl Semaphore {
         timeout: &WaitTimeout,
     ) -> Result<Option<Vec<Hold>>, AcquireError> {
         let leases = &self.leases;
+        let data = leases.data();
         let mut holds: Vec<Hold> = Vec::new();
-        while holds.len() < usize::try_from(requested).unwrap_or(usize::MAX) {
+        for taken in (0..requested).step_by(MAX_PIPELINED_CREATES as usize) {
+            // These need no listing, because the next node waits until it fits together with them.
+            let others = MAX_PIPELINED_CREATES.min(requested - taken) - 1;
+            let creates = (0..others).map(|_| self.create_unlisted(client));
+            holds.extend(try_join_all(creates).await?);
             let connection = ConnectionMonitor::new(client);
-            let data = leases.data();
             let list = || self.list(client);
             let (node, prefetched) =
                 OwnedNode::create_and_list(client, leases.path(), LEASE_NAME, &data, list).await?;
@@ -47,15 +55,24 @@ impl Semaphore {
                 .ok()
                 .filter(|listing| contains(&listing.leases, &node));
             if !self.wait_granted(&node, prefetched, timeout).await? {
-                node.delete(&connection).await?;
-                for hold in holds.iter().rev() {
-                    hold.release().await?;
-                }
+                let others = try_join_all(holds.iter().map(Hold::release));
+                tokio::try_join!(biased; node.delete(&connection), others)?;
                 return Ok(None);
             }
             holds.push(leases.start_hold(node, LastRead::default(), connection));
         }
         Ok(Some(holds))
+    }
+
+    /// Creates a lease node, which is granted only once a newer node of the same call is.
+    async fn create_unlisted(&self, client: &Client) -> Result<Hold, zk_client::Error> {
+        let leases = &self.leases;
+        let connection = ConnectionMonitor::new(client);
+        let data = leases.data();
+        let no_list = || async {};
+        let (node, ()) =
+            OwnedNode::create_and_list(client, leases.path(), LEASE_NAME, &data, no_list).await?;
+        Ok(leases.start_hold(node, LastRead::default(), connection))
     }
 
     /// Reads how many leases are taken and wanted. This is no basis for granting one.

@@ -18,8 +18,8 @@
 //! * A lease is granted only if its node and all older lease nodes are within the limit. This alone
 //!   enforces the limit, because the newest holder has counted all the others. The mutex provides
 //!   fairness and prevents deadlocks.
-//! * Only the mutex holder waits with a lease node, or watches the list of leases. Newer nodes
-//!   count its node, so they cannot take the lease that it waits for.
+//! * Only the mutex holder waits with lease nodes, or watches the list of leases. Newer nodes
+//!   count its nodes, so they cannot take the leases that it waits for.
 //! * Without the mutex, a call creates a node only if the last listing showed a free lease. A
 //!   waiter also counts newer nodes, so a stream of hopeless attempts would keep it waiting.
 

@@ -12,6 +12,7 @@ mod simulated_deadlock;
 mod simulated_free_leases;
 mod simulated_handoff;
 mod simulated_line;
+mod simulated_many_leases;
 mod simulated_notice;
 mod simulated_overlap;
 mod simulated_overload;
