@@ -89,13 +89,13 @@ async fn acquire_waits_when_lease_limit_is_reached() {
     };
     assert_eq!(holds().await, [true; 3]);
 
-    // The waiter needs two leases. It keeps the first lease that is released and waits for another.
+    // The waiter has a node for each of its leases, so it reserves the first one that is released.
     let both = tokio::spawn({
         let semaphore = semaphore.clone();
         async move { semaphore.acquire_many(2).await }
     });
     wait_for("a queued waiter", async || {
-        holds().await == [true, true, true, false]
+        holds().await == [true, true, true, false, false]
     })
     .await;
     one.release().await.unwrap();
