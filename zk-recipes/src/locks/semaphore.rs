@@ -41,9 +41,10 @@ use crate::guard::Guard;
 /// # Ok(()) }
 /// ```
 ///
-/// All clients that use the same path must agree on the number of leases. Lowering the limit does
-/// not revoke existing leases. Instead, no new leases are granted until enough existing ones have
-/// been released.
+/// All clients that use the same path must agree on the number of leases. While their fixed limits
+/// differ, the highest governs, and timed calls with a lower one get a smaller share. For a limit
+/// that changes, use a [`SharedCount`](crate::shared::SharedCount). Lowering that does not revoke
+/// existing leases. Instead, no new leases are granted until enough of them have been released.
 ///
 /// Leases that are acquired together share one [`Guard`], which is lost as soon as any of them is
 /// lost. To make a write conditional on holding a lease, use [`fenced_multi`](Guard::fenced_multi).

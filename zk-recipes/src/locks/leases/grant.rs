@@ -134,15 +134,12 @@ impl Semaphore {
         let client = &self.leases.client.with_session(node.session());
         let mut connection = ConnectionMonitor::new(client);
         loop {
-            let (listing, ignored) = match prefetched.take() {
-                // Calls that race must not all fail because of each other.
-                Some(listing) => {
-                    let newer = count_newer(&listing.leases, node.name());
-                    (listing, newer)
-                }
-                // By now, newer nodes may be holders, and the limit may have been lowered.
-                None => (self.list(client).await?, 0),
+            let is_first = prefetched.is_some();
+            let listing = match prefetched.take() {
+                Some(listing) => listing,
+                None => self.list(client).await?,
             };
+            let ignored = self.count_ignored(&listing.leases, node, is_first);
             if !contains(&listing.leases, node) {
                 node.mark_gone();
                 return Err(AttemptError::NodeGone.into());
@@ -184,10 +181,25 @@ impl Semaphore {
             Err(error) if error.is_no_node() => return Ok(()),
             listed => listed?,
         };
-        if contains(&children.names, node) && i64::from(leases.count(&children.names)) > limit {
+        let names = &children.names;
+        let counted = leases.count(names) - self.count_ignored(names, node, false);
+        if contains(names, node) && i64::from(counted) > limit {
             changed.await;
         }
         Ok(())
+    }
+
+    /// Counts the nodes that do not count against `node`, which are the newer ones.
+    ///
+    /// Otherwise calls that race would all fail, and clients with a higher fixed limit would shut
+    /// this one out. But after a wait, they may hold the leases of a shared limit that has since
+    /// been lowered.
+    fn count_ignored(&self, names: &[String], node: &OwnedNode, is_first_listing: bool) -> u32 {
+        if is_first_listing || self.count.fixed().is_some() {
+            count_newer(names, node.name())
+        } else {
+            0
+        }
     }
 }
 

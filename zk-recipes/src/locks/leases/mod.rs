@@ -21,7 +21,8 @@
 //! * Only the mutex holder waits with lease nodes, or watches the list of leases. Newer nodes
 //!   count its nodes, so they cannot take the leases that it waits for.
 //! * Without the mutex, a call creates a node only if the last listing showed a free lease. A
-//!   waiter also counts newer nodes, so a stream of hopeless attempts would keep it waiting.
+//!   waiter with a shared limit, or Curator's, also counts newer nodes, so a stream of hopeless
+//!   attempts would keep it waiting.
 
 mod attempt;
 mod calls;
