@@ -10,6 +10,7 @@
 //! |---|---|---|
 //! | [`attempt`] | Taking a call past the mutex or through it | |
 //! | [`grant`] | Creating lease nodes and waiting until they are granted | |
+//! | [`listing`] | Reading the nodes that a grant depends on | |
 //! | [`calls`] | What a client's calls know of each other | |
 //! | [`usage`] | Deciding from a listing | yes |
 //!
@@ -27,6 +28,7 @@
 mod attempt;
 mod calls;
 mod grant;
+mod listing;
 mod usage;
 
 use std::pin::pin;
