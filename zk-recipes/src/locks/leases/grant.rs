@@ -82,11 +82,17 @@ impl Semaphore {
                 Some(listing) => listing,
                 None => self.list(client).await?,
             };
-            let ignored = self.count_ignored(&listing.leases, node, is_first);
             if !contains(&listing.leases, node) {
                 node.mark_gone();
                 return Err(AttemptError::NodeGone.into());
             }
+            // A call that may wait outlasts the nodes that it has raced with, so it saves the reads.
+            let is_race = is_first && self.needs_czxids(&listing, node).await?;
+            let ignored = if is_race && timeout.is_expired() {
+                self.count_newer_by_czxid(&listing, node).await?
+            } else {
+                self.count_ignored(&listing.leases, node, is_first)
+            };
             let (conflicts, czxid) = (listing.conflicts.clone(), node.stat().czxid);
             if let Some(other) = find_older(client, self.path(), conflicts, czxid).await? {
                 return Err(conflict(other).into());

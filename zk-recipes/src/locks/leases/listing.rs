@@ -4,8 +4,10 @@ use zk_client::Client;
 
 use super::usage::Usage;
 use super::{AcquireError, Semaphore};
-use crate::contender::order::known_contender;
+use crate::contender::order::{Czxids, LEASE_NAME, MissingCzxids, known_contender, split_name};
+use crate::error::Error;
 use crate::znode::is_unreadable;
+use crate::znode::owned_node::OwnedNode;
 
 /// The nodes that determine whether a lease can be granted.
 #[derive(Debug)]
@@ -63,5 +65,40 @@ impl Semaphore {
                 locks => locks?.stat.num_children.cast_unsigned(),
             },
         })
+    }
+
+    /// Returns whether not every node fits, and the names do not show which are newer than `node`,
+    /// because the sequence counter has overflowed.
+    pub(super) async fn needs_czxids(
+        &self,
+        listing: &LeaseListing,
+        node: &OwnedNode,
+    ) -> Result<bool, Error> {
+        let name = split_name(node.name(), LEASE_NAME);
+        let is_ordered = name.is_some_and(|(_, sequence)| sequence.is_ordered());
+        let taken = i64::from(self.leases.count(&listing.leases));
+        Ok(!is_ordered && taken > self.count.get().await?)
+    }
+
+    /// Counts the other nodes in `listing` that are known to be newer than `node`, or to be gone.
+    pub(super) async fn count_newer_by_czxid(
+        &self,
+        listing: &LeaseListing,
+        node: &OwnedNode,
+    ) -> Result<u32, zk_client::Error> {
+        let names = listing.leases.iter().map(String::as_str);
+        let others = names.filter(|name| *name != node.name());
+        let leases = others.filter(|name| self.leases.rules.is_contender(name));
+        let leases = MissingCzxids(leases.collect());
+        let mut czxids = Czxids::default();
+        match self.leases.fetch_czxids(&leases, &mut czxids).await {
+            // A lease needs no permission to read the others.
+            Err(error) if is_unreadable(&error) => return Ok(0),
+            fetched => fetched?,
+        };
+        let own = node.stat().czxid;
+        let czxids = leases.0.iter().map(|name| czxids.get(name));
+        let newer = czxids.filter(|czxid| czxid.is_none_or(|czxid| czxid > own));
+        Ok(u32::try_from(newer.count()).expect("a listing has fewer than 2^32 names"))
     }
 }

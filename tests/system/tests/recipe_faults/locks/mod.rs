@@ -1,5 +1,6 @@
 //! Mutexes, read-write locks and semaphores.
 
+mod aged_leases;
 mod cancel;
 mod edge_cases;
 mod exclusive;
