@@ -73,7 +73,7 @@ impl WaitQueue {
     }
 
     /// Waits for a change of the session that would fail a waiter on the server.
-    async fn session_failure(&self) -> AttemptError {
+    pub(crate) async fn session_failure(&self) -> AttemptError {
         let mut connection = ConnectionMonitor::new(&self.client);
         if self.fail_on_session_loss
             && let Some(session) = connection.wait_session().await

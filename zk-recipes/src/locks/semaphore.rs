@@ -135,6 +135,10 @@ impl InterProcessSemaphoreV2 {
     /// waits until they all fit. Later callers cannot take those leases meanwhile.
     /// [`participants`](Self::participants) lists the call once for each node.
     ///
+    /// If a shared limit is below `leases`, the call leaves the queue when it is first, or a second
+    /// after the limit has fallen. It holds nothing until the limit fits it, and then queues again
+    /// at the back. At a limit of zero, it keeps its place.
+    ///
     /// # Errors
     ///
     /// Returns [`InvalidLeaseCount`](crate::error::LockError::InvalidLeaseCount) if `leases` is

@@ -18,7 +18,7 @@ const LAST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The result of waiting in the client's line and on the server.
 enum Waited {
     Granted(Vec<Hold>),
-    /// The time ran out while the call was first, and too few leases were free.
+    /// The call was first, and too few leases were free until its time ran out or it gave way.
     Full,
     /// The time ran out behind other calls, so leases may be free.
     Behind,
@@ -31,10 +31,20 @@ impl Semaphore {
         requested: u32,
         timeout: &WaitTimeout,
     ) -> Result<Option<Vec<Hold>>, AcquireError> {
-        match self.acquire_in_turn(requested, timeout, timeout).await? {
-            Waited::Granted(holds) => Ok(Some(holds)),
-            Waited::Full => Ok(None),
-            Waited::Behind => self.last_attempt(requested).await,
+        loop {
+            match self.acquire_in_turn(requested, timeout, timeout).await? {
+                Waited::Granted(holds) => return Ok(Some(holds)),
+                Waited::Behind => return self.last_attempt(requested).await,
+                Waited::Full if timeout.is_expired() => return Ok(None),
+                Waited::Full => {}
+            }
+            // The call has given way. It has no node or place until the limit fits it again.
+            tokio::select! {
+                biased;
+                error = self.locks.session_failure() => return Err(error.into()),
+                raised = self.count.wait_at_least(requested) => raised?,
+                () = timeout.expired() => return Ok(None),
+            }
         }
     }
 

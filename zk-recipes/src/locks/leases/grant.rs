@@ -1,5 +1,7 @@
 //! Creating lease nodes, and waiting until they are granted.
 
+use std::time::Duration;
+
 use futures_util::future::try_join_all;
 use zk_client::Client;
 
@@ -17,11 +19,14 @@ use crate::znode::owned_node::OwnedNode;
 /// How many lease nodes a call creates together. A shared limit does not bound what it requests.
 const MAX_PIPELINED_CREATES: u32 = 64;
 
+/// How long the first call keeps its place after the limit has fallen below its request.
+const LOW_LIMIT_GRACE: Duration = Duration::from_secs(1);
+
 impl Semaphore {
     /// Acquires `requested` leases. To wait, `client` must be bound to the session of the internal
     /// mutex.
     ///
-    /// On timeout, deletes the call's lease nodes and returns `None`.
+    /// If the [wait](Self::wait_granted) fails, deletes the call's lease nodes and returns `None`.
     pub(super) async fn take_leases(
         &self,
         client: &Client,
@@ -44,7 +49,8 @@ impl Semaphore {
             let prefetched = prefetched
                 .ok()
                 .filter(|listing| contains(&listing.leases, &node));
-            if !self.wait_granted(&node, prefetched, timeout).await? {
+            let granted = self.wait_granted(&node, prefetched, requested, timeout);
+            if !granted.await? {
                 let others = try_join_all(holds.iter().map(Hold::release));
                 tokio::try_join!(biased; node.delete(&connection), others)?;
                 return Ok(None);
@@ -65,17 +71,21 @@ impl Semaphore {
         Ok(leases.start_hold(node, LastRead::default(), connection))
     }
 
-    /// Waits until the lease for `node` is granted. Returns `false` on timeout.
+    /// Waits until the lease for `node` is granted. Returns `false` on timeout, or if the call has
+    /// to give way, because the limit allows only fewer than its `requested` leases.
     ///
     /// `prefetched` is the listing that was sent with the create of `node`.
     async fn wait_granted(
         &self,
         node: &OwnedNode,
         mut prefetched: Option<LeaseListing>,
+        requested: u32,
         timeout: &WaitTimeout,
     ) -> Result<bool, AcquireError> {
         let client = &self.leases.client.with_session(node.session());
         let mut connection = ConnectionMonitor::new(client);
+        // A call that starts above the limit gets no grace, or a stream of them would stop the pool.
+        let mut grace = WaitTimeout::new(Duration::ZERO);
         loop {
             let is_first = prefetched.is_some();
             let listing = match prefetched.take() {
@@ -99,14 +109,19 @@ impl Semaphore {
             }
             // Read the limit last, in case it was lowered before a lease was returned.
             let limit = self.count.get().await?;
-            if self.record_usage(&listing, limit).fits_without(ignored) {
+            let usage = self.record_usage(&listing, limit);
+            if usage.fits_without(ignored) {
                 let confirmed = connection.confirm_session(node.session()).await;
                 if confirmed.map_err(AttemptError::from)? {
                     return Ok(true);
                 }
                 continue;
             }
-            if timeout.is_expired() {
+            let is_too_large = usage.allows_only_fewer_than(requested);
+            if !is_too_large {
+                grace = WaitTimeout::new(LOW_LIMIT_GRACE);
+            }
+            if timeout.is_expired() || (is_too_large && grace.is_expired()) {
                 return Ok(false);
             }
             tokio::select! {
@@ -114,6 +129,7 @@ impl Semaphore {
                 changed = self.wait_leases_changed(client, node, limit) => changed?,
                 changed = self.count.changed(limit) => { changed?; }
                 () = timeout.expired() => return Ok(false),
+                () = grace.expired(), if is_too_large => return Ok(false),
             }
         }
     }

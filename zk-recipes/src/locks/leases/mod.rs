@@ -94,6 +94,14 @@ impl LeaseCount {
         }
     }
 
+    async fn wait_at_least(&self, leases: u32) -> Result<(), Error> {
+        let mut limit = self.get().await?;
+        while limit < leases.into() {
+            limit = self.changed(limit).await?;
+        }
+        Ok(())
+    }
+
     /// Waits until the lease count differs from `last`. If the count is fixed, this never
     /// completes.
     async fn changed(&self, last: i64) -> Result<i64, Error> {

@@ -29,6 +29,12 @@ impl Usage {
         self.free() > i64::from(self.waiters)
     }
 
+    /// Returns whether a call for `requested` leases can never be granted, but blocks calls that
+    /// could be. At a limit of zero, it blocks none.
+    pub(super) fn allows_only_fewer_than(self, requested: u32) -> bool {
+        (1..i64::from(requested)).contains(&self.limit)
+    }
+
     /// Returns whether the lease nodes are within the limit, apart from `ignored` of them.
     pub(super) fn fits_without(self, ignored: u32) -> bool {
         self.free() + i64::from(ignored) >= 0

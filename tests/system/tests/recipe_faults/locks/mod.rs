@@ -12,6 +12,7 @@ mod simulated_deadlines;
 mod simulated_deadlock;
 mod simulated_free_leases;
 mod simulated_handoff;
+mod simulated_limits;
 mod simulated_line;
 mod simulated_many_leases;
 mod simulated_notice;
