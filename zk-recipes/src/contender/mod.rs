@@ -14,6 +14,7 @@
 //! | [`order`] | The names and the order of their nodes | yes |
 //! | [`kind`] | Recognizing a recipe by those names | yes |
 //! | [`participant`] | The public description of a contender | yes |
+//! | [`lease_list`] | Listing a semaphore's holders and waiters together | yes |
 //!
 //! The steps of an acquisition:
 //!
@@ -40,6 +41,7 @@
 
 mod blockers;
 pub(crate) mod kind;
+pub(crate) mod lease_list;
 mod local_wait;
 pub(crate) mod order;
 pub(crate) mod participant;

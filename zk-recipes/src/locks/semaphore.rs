@@ -59,6 +59,9 @@ use crate::guard::Guard;
 /// others makes a last attempt if enough leases are free. For several leases, or in a large burst,
 /// that attempt waits up to a second for its turn.
 ///
+/// [`participants`](Self::participants) can list a client twice if it is granted a lease during the
+/// reads.
+///
 /// Clones refer to the same semaphore instance. The semaphore handles ACLs and session loss in the
 /// same way as [`InterProcessMutex`](crate::InterProcessMutex). Leases are not reentrant, but a
 /// [`Guard`] can be cloned.

@@ -12,6 +12,7 @@
 //! | [`grant`] | Creating lease nodes and waiting until they are granted | |
 //! | [`listing`] | Reading the nodes that a grant depends on | |
 //! | [`calls`] | What a client's calls know of each other | |
+//! | [`explain`] | Reporting the holders and the waiters | |
 //! | [`usage`] | Deciding from a listing | yes |
 //!
 //! Invariants:
@@ -27,6 +28,7 @@
 
 mod attempt;
 mod calls;
+mod explain;
 mod grant;
 mod listing;
 mod usage;
@@ -41,7 +43,6 @@ use zk_proto::{ZPath, ZPathBuf};
 
 use self::calls::Calls;
 use crate::contender::order::{LEASE_NAME, LOCK_NAME, QueueRules, Role, SEMAPHORE_CHILDREN};
-use crate::contender::participant::Explanation;
 use crate::contender::wait_queue::{QueueOptions, WaitQueue};
 use crate::error::{Error, ErrorKind, LockError};
 use crate::guard::Guard;
@@ -289,40 +290,6 @@ impl Semaphore {
                 .await
                 .map_err(|error| Error::from_attempt(&locks.client, self.path(), error))?;
         }
-    }
-
-    /// Returns a report that lists the lease holders followed by the waiters.
-    pub(super) fn explain(&self) -> Operation<'_, Explanation> {
-        let client = &self.leases.user_client;
-        Operation::query(client, self.path.as_str(), self.read_explanation())
-    }
-
-    async fn read_explanation(&self) -> Result<Explanation, Error> {
-        let count = self.count.get().await?;
-        let mut leases = self.leases.explain().await?;
-        let locks = self.locks.explain().await?;
-        let count = usize::try_from(count.max(0)).unwrap_or(usize::MAX);
-        // When the semaphore is full, the mutex holder already has a lease node. Avoid listing it
-        // twice.
-        let mut surplus = leases.participants.iter().skip(count);
-        let holder = locks.participants.first();
-        let already_listed =
-            holder.is_some_and(|holder| surplus.any(|lease| lease.session == holder.session));
-        let first = leases.participants.first().map(|first| first.path.clone());
-        leases
-            .participants
-            .extend(locks.participants.into_iter().skip(already_listed.into()));
-        for waiting in leases.participants.iter_mut().skip(count) {
-            if waiting.waits_for.is_none() {
-                waiting.waits_for.clone_from(&first);
-            }
-        }
-        for (position, participant) in leases.participants.iter_mut().enumerate() {
-            participant.position = position;
-        }
-        leases.path = self.path.clone();
-        leases.foreign_children.extend(locks.foreign_children);
-        Ok(leases)
     }
 
     pub(super) async fn acquire(&self) -> Result<Guard, Error> {

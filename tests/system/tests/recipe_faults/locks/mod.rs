@@ -14,6 +14,7 @@ mod simulated_free_leases;
 mod simulated_handoff;
 mod simulated_limits;
 mod simulated_line;
+mod simulated_listings;
 mod simulated_many_leases;
 mod simulated_notice;
 mod simulated_overlap;
