@@ -31,7 +31,10 @@ impl Driver {
                 Output::State(state) => {
                     let liveness = &self.publisher.liveness;
                     liveness.set_timeout(self.core.timeout_ms());
-                    liveness.set_safety_timeout(self.core.safety_timeout_ms());
+                    // Guards outlive their session, and a read-only one grants none.
+                    if state.is_writable() {
+                        liveness.set_safety_timeout(self.core.safety_timeout_ms());
+                    }
                     // For a live session, publish the deadlines before the state, so that code that
                     // sees the new state also sees the new deadlines. For a session that has ended,
                     // publish the state first, so that the session never briefly appears live

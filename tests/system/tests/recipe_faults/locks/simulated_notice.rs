@@ -6,7 +6,10 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use testkit::proxy::Proxy;
 use tests::recipe::LockKind;
-use tests::recipe_support::locks::{LOCK_PATH, TOLERANCE, new_mutex, proxied, simulated_server};
+use tests::recipe_fixture::wait_state;
+use tests::recipe_support::locks::{
+    LOCK_PATH, TOLERANCE, is_read_only, new_mutex, proxied, simulated_server,
+};
 use tests::recipe_support::{assert_message, fails, ok, request_count};
 use tests::server::Connect as _;
 use tokio::time::{Instant, sleep, timeout};
@@ -225,6 +228,33 @@ async fn notice_comes_at_once_when_the_guard_is_lost_or_released() {
         assert_eq!(states.wait_for(|state| state.is_final()).await, Some(end));
         assert_matches!(timeout(TOLERANCE, waiting).await, Ok(Ok(Ok(()))));
         assert_matches!(later.now_or_never(), Some(Ok(())));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn notice_that_is_requested_after_the_session_has_ended_comes_at_once() {
+    for ending in ["outage", "read-only server", "close"] {
+        let proxy = simulated_server().proxy();
+        let client = ok(proxy.builder(TIMEOUT).allow_read_only().connect()).await;
+        let guard = ok(new_mutex(&client).acquire()).await;
+        match ending {
+            "outage" => proxy.refuse(true),
+            "read-only server" => proxy.emulate_read_only(true),
+            _ => ok(client.close()).await,
+        }
+        proxy.disconnect_all();
+        if ending == "read-only server" {
+            proxy.refuse(true);
+            sleep(2 * TIMEOUT).await;
+            proxy.refuse(false);
+            wait_state(&client, is_read_only).await;
+        }
+        sleep(2 * TIMEOUT).await;
+        assert_matches!(guard.state(), LockState::Lost(_), "{ending}");
+        let notice = guard.expiring(LARGEST_MARGIN).now_or_never();
+        assert_matches!(notice, Some(Ok(())), "{ending}");
+        let error = fails(guard.expiring(TIMEOUT)).await;
+        assert_message(&error, "session timeout of 30s");
     }
 }
 
