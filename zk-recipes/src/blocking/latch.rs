@@ -24,7 +24,7 @@ use crate::sync::Mutex;
 /// [`LeaderLatch`](crate::LeaderLatch) describes the election.
 ///
 /// Dropping the last clone leaves the election, and waits for the server as a [`Guard`] does. A
-/// term that still has guards lasts until they are dropped.
+/// term that still has guards lasts until they are dropped, one is released, or its thread panics.
 ///
 /// If a thread panics while it has a guard, the latch logs a warning and [resigns](Self::resign).
 /// Any remaining clone keeps it in the election, but it gives up each term after five seconds until

@@ -396,7 +396,7 @@ impl Guard {
     /// Cancel safe. If the future is dropped, the background worker completes the release.
     pub fn release(self) -> Operation<'static, ()> {
         if let Some(leader) = self.leader().and_then(Weak::upgrade) {
-            leader.resign(self.fencing_token());
+            leader.resign(&self.shares()[0]);
         }
         let client = self.client().clone();
         let path = self.recipe_path().to_owned();

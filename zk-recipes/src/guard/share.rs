@@ -9,7 +9,6 @@ use std::sync::{Arc, Weak};
 use zk_client::Client;
 use zk_proto::{ZPath, ZPathBuf};
 
-use super::fencing_token::FencingToken;
 use super::hold::Hold;
 use super::hold_log::CallSite;
 use super::hold_watcher::HoldWatcher;
@@ -29,11 +28,11 @@ pub(crate) struct Grant {
 
 /// A leader that keeps its node until it resigns.
 pub(crate) trait Leader: Send + Sync {
-    /// Ends the term with this token, if it is the current one.
-    fn resign(&self, term: FencingToken);
+    /// Ends the term that `share` belongs to, unless it has ended.
+    fn resign(&self, share: &Arc<Share>);
 
-    /// Handles a panic of work under the term with this token.
-    fn on_panic(&self, term: FencingToken);
+    /// Handles a panic of work under the term that `share` belongs to.
+    fn on_panic(&self, share: &Arc<Share>);
 }
 
 /// A guard's reference to a granted node.

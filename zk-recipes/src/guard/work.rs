@@ -47,7 +47,7 @@ impl Drop for RunningWork {
         if std::thread::panicking()
             && let Some(leader) = self.guard.leader().and_then(Weak::upgrade)
         {
-            leader.on_panic(self.guard.fencing_token());
+            leader.on_panic(&self.guard.shares()[0]);
         }
         self.guard.holds().for_each(Hold::on_work_ended);
     }

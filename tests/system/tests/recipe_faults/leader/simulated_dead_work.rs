@@ -1,15 +1,18 @@
 //! No latch may lead after its work has died, and no observer may name a leader that it cannot see.
 
 use std::future::pending;
+use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use testkit::log::{Level, LogCapture};
 use testkit::proxy::Proxy;
 use tests::recipe_support::locks::{proxied, simulated_server};
 use tests::recipe_support::{assert_kind, fails, next_ok, ok, start_outage};
 use tests::server::TestServer;
 use tokio::time::{sleep, timeout};
-use zk_client::{Acl, Client};
+use zk_client::{Acl, Client, OpCode};
+use zk_recipes::guard::LossReason;
 use zk_recipes::leader::{LeaderObserver, LeaderState};
 use zk_recipes::{Error, LeaderLatch, LeaderSelector};
 
@@ -63,6 +66,44 @@ async fn latch_resigns_when_its_work_panics() {
         // A listener on `state_changes` relies on the latch staying in the election.
         ok(second.close()).await;
         drop(ok(first.leadership()).await);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn guard_of_a_dropped_latch_ends_its_term() {
+    for panics in [false, true] {
+        // The latch's task notices the drop only when it runs.
+        for has_noticed in [false, true] {
+            let (logs, _capture) = LogCapture::start(Level::INFO);
+            let (client, proxy) = connect(&simulated_server()).await;
+            let first = latch(&client, "first");
+            let term = ok(first.leadership()).await;
+            let second = latch(&client, "second");
+            let other_work = term.spawn(pending::<()>());
+            sleep(TIMEOUT).await;
+            proxy.clear_requests();
+            drop(first);
+            if has_noticed {
+                sleep(TIMEOUT).await;
+                assert!(term.is_held() && !second.is_leading());
+            }
+
+            if panics {
+                let run = AssertUnwindSafe(async move { term.run(async { work() }).await });
+                assert!(run.catch_unwind().await.is_err());
+            } else {
+                ok(term.release()).await;
+            }
+            assert_kind!(fails(other_work).await, Lost(LossReason::Resigned));
+            drop(ok(second.leadership()).await);
+            assert_eq!(logs.lines_with(PANIC_WARNING).len(), usize::from(panics));
+            assert_eq!(logs.lines_with("reason=resigned").len(), 1);
+            assert_eq!(
+                proxy.request_count(OpCode::CREATE2),
+                0,
+                "it must not rejoin"
+            );
+        }
     }
 }
 
