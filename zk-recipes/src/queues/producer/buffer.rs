@@ -9,6 +9,7 @@ use zk_client::__private::{ClientExt as _, PendingItems};
 use zk_client::Outcome;
 
 use super::capacity::{Capacity, blocked_error, no_room};
+use super::room_share::RoomShare;
 use crate::error::Error;
 use crate::operation::{Operation, WriteFlag};
 use crate::queues::store::{ItemStore, NewItem};
@@ -19,8 +20,6 @@ use crate::znode::MAX_DATA_BYTES;
 const MAX_BUFFERED_BYTES: u32 = 8 << 20;
 /// The maximum number of items in one batch of background puts.
 const MAX_BATCH_ITEMS: usize = 256;
-/// Other producers see the same room, so a batch takes only one of this many shares of it.
-const ROOM_SHARES: usize = 16;
 
 /// A handle to the task that batches background puts.
 #[derive(Debug)]
@@ -151,7 +150,12 @@ async fn run_background_puts(
 ) {
     // The command that ended the previous batch.
     let mut held_over = None;
+    let mut share = RoomShare::new();
     loop {
+        // After a pause, the last batch says nothing about who else has started to put.
+        if held_over.is_none() && commands.is_empty() {
+            share = RoomShare::new();
+        }
         let command = match held_over.take() {
             Some(command) => command,
             None => match commands.recv().await {
@@ -178,13 +182,15 @@ async fn run_background_puts(
             permits: vec![permit],
         };
         if let Ok(admission) = &admission {
+            let room = admission.room;
             // A closing client has little time, and loses the items that it does not store.
-            let shares = if store.client.is_closing() {
-                1
+            let max_items = if store.client.is_closing() {
+                room.items
             } else {
-                ROOM_SHARES
+                share.next_limit(room)
             };
-            held_over = batch.fill(&mut commands, admission.room / shares);
+            held_over = batch.fill(&mut commands, max_items);
+            share.on_batch(room, batch.item_count);
         }
         match admission {
             Ok(admission) => {

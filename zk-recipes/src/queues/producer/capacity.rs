@@ -12,8 +12,9 @@ use tokio::sync::{Mutex, MutexGuard, watch};
 use zk_client::{Client, Outcome};
 use zk_proto::ZPathBuf;
 
+use super::room_share::Room;
 use crate::error::Error;
-use crate::queues::store::child_count;
+use crate::queues::store::stat_or_empty;
 use crate::session::AttemptError;
 use crate::znode::persistent_watch::{ManagedWatch, WatchScope};
 
@@ -60,7 +61,7 @@ pub(super) fn blocked_error(error: Error, timeout: Option<Duration>) -> Error {
 
 /// The room that a put found in the queue. No other put is admitted while this value exists.
 pub(super) struct Admission<'c> {
-    pub(super) room: usize,
+    pub(super) room: Room,
     /// `None` if the queue has no limit.
     turn: Option<(&'c Capacity, MutexGuard<'c, ()>)>,
 }
@@ -96,10 +97,11 @@ impl Capacity {
         fail_if_full: bool,
     ) -> Result<Admission<'_>, Error> {
         let Some(limit) = self.limit else {
-            return Ok(Admission {
-                room: usize::MAX,
-                turn: None,
-            });
+            let room = Room {
+                items: usize::MAX,
+                twice_added: 0,
+            };
+            return Ok(Admission { room, turn: None });
         };
         let full = || Err(no_room(self.path.as_str(), Duration::ZERO));
         let turn = if let Ok(turn) = self.turn.try_lock() {
@@ -122,12 +124,18 @@ impl Capacity {
             // Read this first, so that a put that commits in between is counted twice rather than
             // not at all.
             let uncommitted = *reserved.borrow_and_update();
-            let count = child_count(&self.client, &self.path).await;
-            let count = count.map_err(|error| error.with_outcome(Outcome::NotDone))?;
+            let stat = stat_or_empty(&self.client, &self.path).await;
+            let stat = stat.map_err(|error| error.with_outcome(Outcome::NotDone))?;
+            let count = stat.num_children.cast_unsigned();
             let room_on_server = limit.saturating_sub(count) as usize;
             let room = room_on_server.saturating_sub(uncommitted);
             self.is_full.store(items > room, Ordering::Relaxed);
             if items <= room {
+                let room = Room {
+                    items: room,
+                    // `cversion` counts both the creates and the deletes.
+                    twice_added: stat.cversion.cast_unsigned().wrapping_add(count),
+                };
                 let turn = Some((self, turn));
                 return Ok(Admission { room, turn });
             }

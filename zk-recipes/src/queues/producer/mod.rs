@@ -5,10 +5,12 @@
 //! | `put` | Defines a put and its options |
 //! | `buffer` | Batches background puts |
 //! | `capacity` | Makes puts wait while the queue is full |
+//! | `room_share` | Decides how much of the free room a batch takes |
 
 mod buffer;
 mod capacity;
 pub(super) mod put;
+mod room_share;
 
 use std::sync::{Arc, OnceLock};
 

@@ -8,7 +8,7 @@ use testkit::wait::with_timeout;
 use tests::recipe_fixture::{LONG_SESSION, wait_state};
 use tests::recipe_support::queues::{assert_unconfirmed, next_delivery};
 use tests::recipe_support::{TICK, child_names, fails, ok, simulate, start_outage, wait_deleted};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use zk_client::{CreateMode, ErrorCode, OpCode, SessionState};
 use zk_recipes::DistributedQueue;
 use zk_recipes::queues::SimpleDistributedQueue;
@@ -120,6 +120,30 @@ async fn close_stores_buffered_puts_that_take_all_the_room_of_a_distant_queue() 
     ok(client.close()).await;
     let observer = server.client(LONG_SESSION).await;
     assert_eq!(child_names(&observer, PATH).await.len(), LIMIT as usize);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lone_producer_keeps_up_under_a_low_limit_so_that_close_loses_nothing() {
+    const ITEMS: usize = 500;
+    let (server, proxy, client) = simulate(TICK, LONG_SESSION).await;
+    proxy.latency(LATENCY);
+    let consuming = queue(&server.client(LONG_SESSION).await);
+    let consumed = tokio::spawn(async move {
+        let mut consumer = consuming.consume();
+        for _ in 0..ITEMS {
+            ok(next_delivery(&mut consumer).await.ack()).await;
+        }
+    });
+    let queue = DistributedQueue::builder(&client, PATH).max_items(10);
+    let queue = queue.build().unwrap();
+    for _ in 0..ITEMS {
+        ok(queue.put("job").buffered()).await;
+        sleep(SECOND / 100).await;
+    }
+    let started = Instant::now();
+    ok(client.close()).await;
+    assert!(started.elapsed() < SECOND / 5, "{:?}", started.elapsed());
+    ok(consumed).await;
 }
 
 #[tokio::test(start_paused = true)]
