@@ -97,7 +97,7 @@ async fn guard_of_a_dropped_latch_ends_its_term() {
             assert_kind!(fails(other_work).await, Lost(LossReason::Resigned));
             drop(ok(second.leadership()).await);
             assert_eq!(logs.lines_with(PANIC_WARNING).len(), usize::from(panics));
-            assert_eq!(logs.lines_with("reason=resigned").len(), 1);
+            assert_eq!(logs.lines_with("leadership term ended").len(), 1);
             assert_eq!(
                 proxy.request_count(OpCode::CREATE2),
                 0,
