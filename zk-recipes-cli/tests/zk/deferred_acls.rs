@@ -73,6 +73,62 @@ fn parent_is_not_opened_to_anyone_unless_anyone_may_change_its_acl() {
 }
 
 #[test]
+fn one_run_names_every_incomplete_node() {
+    const BRANCHES: [&str; 3] = ["/a", "/b", "/c"];
+    // With the second, the server hides the nodes from a rerun.
+    for perms in ["r", "w"] {
+        let fixture = Fixture::start();
+        let mut export = record("", "cdrwa", None);
+        for branch in BRANCHES {
+            export += &record(branch, perms, None);
+            export += &record(&format!("{branch}/child"), "r", None);
+        }
+        // These are complete, although they deny a part of the work too.
+        export += &(record("/leaf", "r", None) + &record("/open", "cr", None));
+        export += &record("/open/child", "cdrwa", None);
+        let output = import(&fixture, &export, "import /p");
+        output.assert_error(
+            1,
+            "if /p/a, /p/b and /p/c are incomplete copies, delete them",
+        );
+        output.assert_stderr_has("or as the superuser");
+
+        for branch in BRANCHES {
+            fixture.run_ok(&format!("delete /p{branch}"));
+        }
+        import(&fixture, &export, &format!("{AS_BOB} import /p")).assert_exit(0, "");
+    }
+}
+
+#[test]
+fn new_parent_is_named_although_the_run_stops_before_its_children() {
+    let fixture = Fixture::start();
+    let export = [("", "cdrwa"), ("/a", "r"), ("/a/child", "r"), ("/b", "r")];
+    let export = export.map(|(path, perms)| record(path, perms, None));
+    let mut run = fixture.spawn_zk(&words("import /p"));
+    run.write_stdin(export.concat().as_bytes());
+    let output = run.finish();
+    output.assert_error(1, "if /p/a and /p/b are incomplete copies");
+}
+
+#[test]
+fn parent_that_a_rerun_can_open_is_not_named() {
+    let fixture = Fixture::start();
+    fixture.run_ok("create /p x");
+    fixture.run_ok("create /p/b x world:anyone:ra");
+    let export = [
+        ("", "cdrwa"),
+        ("/a", "r"),
+        ("/a/child", "r"),
+        ("/b", "ra"),
+        ("/b/child", "cdrwa"),
+    ];
+    let export = export.map(|(path, perms)| record(path, perms, None));
+    let output = import(&fixture, &export.concat(), "import /p");
+    output.assert_error(1, "if /p/a is an incomplete copy");
+}
+
+#[test]
 fn existing_read_only_parent_is_opened_for_what_it_lacks() {
     let fixture = Fixture::start();
     fixture.run_ok("create /p x world:anyone:ra");

@@ -26,6 +26,8 @@ const MAX_CONCURRENT_WRITES: usize = 128;
 struct Parent {
     acl: Vec<Acl>,
     is_open: bool,
+    /// Whether its ACL has denied a child, or it is new and has accepted none yet.
+    may_be_incomplete: bool,
 }
 
 /// How sure it is that a node is open.
@@ -105,11 +107,14 @@ impl<'a> DeferredAcls<'a> {
     }
 
     /// Takes note that the node at `path` has been written, and must end up with `acl`.
-    pub(super) fn track(&mut self, path: &str, acl: &[Acl], is_open: bool) {
+    pub(super) fn track(&mut self, path: &str, acl: &[Acl], is_open: bool, is_new: bool) {
         if is_open || self.may_deny(acl) {
-            let acl = acl.to_vec();
-            self.parents
-                .insert(path.to_owned(), Parent { acl, is_open });
+            let parent = Parent {
+                acl: acl.to_vec(),
+                is_open,
+                may_be_incomplete: is_new,
+            };
+            self.parents.insert(path.to_owned(), parent);
         } else {
             self.parents.remove(path);
         }
@@ -124,20 +129,61 @@ impl<'a> DeferredAcls<'a> {
         self.parents.get(path).is_some_and(|parent| parent.is_open)
     }
 
+    pub(super) fn on_child_created(&mut self, path: &str) {
+        if let Some(parent) = self.parents.get_mut(path) {
+            parent.may_be_incomplete = false;
+        }
+    }
+
+    /// Returns whether the ACL of the node at `path` lets this client [open](Self::open) it.
+    pub(super) fn can_open(&self, path: &str) -> bool {
+        self.parents.get(path).is_some_and(|Parent { acl, .. }| {
+            self.open_acl(acl).is_some() && self.granted(acl).contains(Perms::ADMIN)
+        })
+    }
+
+    /// Takes note of a denied write below `path`. Returns whether that has kept a denying ACL.
+    pub(super) fn on_child_denied(&mut self, path: &str) -> bool {
+        let Some(parent) = self.parents.get_mut(path) else {
+            return false;
+        };
+        parent.may_be_incomplete = true;
+        !parent.is_open
+    }
+
     /// Adds the remedy to a `denied` write below `path`, if that node has kept a denying ACL.
     pub(super) fn explain(&self, path: &str, denied: Failure) -> Failure {
         if self.is_open(path) || !self.parents.contains_key(path) {
             return denied;
         }
+        self.with_remedy(denied, &[path])
+    }
+
+    /// Adds the remedy for all the nodes that have kept a denying ACL, and may be incomplete.
+    pub(super) fn explain_all(&self, failure: Failure) -> Failure {
+        let parents = self.parents.iter();
+        let incomplete = parents.filter(|(_, parent)| parent.may_be_incomplete && !parent.is_open);
+        let paths: Vec<_> = incomplete.map(|(path, _)| path.as_str()).collect();
+        self.with_remedy(failure, &paths)
+    }
+
+    fn with_remedy(&self, failure: Failure, incomplete: &[&str]) -> Failure {
+        let delete = match incomplete {
+            [] => return failure,
+            [path] => format!("if {path} is an incomplete copy, delete it"),
+            [others @ .., last] => {
+                let others = others.join(", ");
+                format!("if {others} and {last} are incomplete copies, delete them")
+            }
+        };
         let login = if self.identities.has_digest() && self.identities.first_digest().is_none() {
             "as the superuser; other digest credentials need ZooKeeper 3.7 or later with SHA-1 \
              digests to set that ACL last"
         } else {
-            "with any digest credentials in --auth, which let it set that ACL last"
+            "with any digest credentials in --auth, which let it set that ACL last, or as the \
+             superuser"
         };
-        denied.with_note(format!(
-            "if {path} is an incomplete copy, delete it, and rerun the command {login}"
-        ))
+        failure.with_note(format!("{delete}, and rerun the command {login}"))
     }
 
     /// Opens a node that already had its final ACL, if it can. Returns whether the node is open.
