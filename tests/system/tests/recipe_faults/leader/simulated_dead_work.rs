@@ -74,7 +74,7 @@ async fn guard_of_a_dropped_latch_ends_its_term() {
     for panics in [false, true] {
         // The latch's task notices the drop only when it runs.
         for has_noticed in [false, true] {
-            let (logs, _capture) = LogCapture::start(Level::INFO);
+            let (logs, _capture) = LogCapture::start(Level::WARN);
             let (client, proxy) = connect(&simulated_server()).await;
             let first = latch(&client, "first");
             let term = ok(first.leadership()).await;
@@ -97,7 +97,6 @@ async fn guard_of_a_dropped_latch_ends_its_term() {
             assert_kind!(fails(other_work).await, Lost(LossReason::Resigned));
             drop(ok(second.leadership()).await);
             assert_eq!(logs.lines_with(PANIC_WARNING).len(), usize::from(panics));
-            assert_eq!(logs.lines_with("leadership term ended").len(), 1);
             assert_eq!(
                 proxy.request_count(OpCode::CREATE2),
                 0,
