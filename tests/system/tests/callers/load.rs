@@ -217,8 +217,8 @@ impl Callers {
             records.push(Record { started, end });
             records.len() - 1
         });
-        let Kind { call, patience, .. } = self.kind;
-        let wait = self.targets[client].call(call, patience, hold, &self.resource);
+        let Kind { call, timeout, .. } = self.kind;
+        let wait = self.targets[client].call(call, timeout, hold, &self.resource);
         let end = wait
             .await
             .map_or(End::TimedOut, |wait| End::Served { wait });

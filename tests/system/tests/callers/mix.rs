@@ -75,8 +75,8 @@ pub(crate) enum Arrivals {
 
 /// How a call limits its time.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Patience {
-    Untimed,
+pub(crate) enum Timeout {
+    None,
     /// With the SDK's timeout.
     Own(Duration),
     /// With tokio's timeout, around the wait and `Guard::run`.
@@ -95,7 +95,7 @@ pub(crate) struct Kind {
     pub(crate) host: Option<&'static str>,
     pub(crate) round_trip: Option<Duration>,
     pub(crate) limit: Option<u32>,
-    pub(crate) patience: Patience,
+    pub(crate) timeout: Timeout,
     hold_ms: u64,
     is_hold_exact: bool,
 }
@@ -112,7 +112,7 @@ impl Kind {
             host: None,
             round_trip: None,
             limit: None,
-            patience: Patience::Untimed,
+            timeout: Timeout::None,
             hold_ms: 0,
             is_hold_exact: false,
         }
@@ -162,17 +162,17 @@ impl Kind {
     }
 
     pub(crate) fn own(mut self, millis: u64) -> Self {
-        self.patience = Patience::Own(Duration::from_millis(millis));
+        self.timeout = Timeout::Own(Duration::from_millis(millis));
         self
     }
 
     pub(crate) fn outer(mut self, millis: u64) -> Self {
-        self.patience = Patience::Outer(Duration::from_millis(millis));
+        self.timeout = Timeout::Outer(Duration::from_millis(millis));
         self
     }
 
     pub(crate) fn tries(mut self) -> Self {
-        self.patience = Patience::Try;
+        self.timeout = Timeout::Try;
         self
     }
 

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use zk_client::Client;
 use zk_recipes::locks::{InterProcessReadWriteLock, InterProcessSemaphoreV2};
 use zk_recipes::{DistributedQueue, Error, Guard, InterProcessMutex};
 
-use crate::mix::{Call, Patience, Recipe};
+use crate::mix::{Call, Recipe, Timeout};
 
 pub(crate) const PATH: &str = "/recipe";
 
@@ -36,11 +36,11 @@ pub(crate) enum Target {
 
 /// The locks have the same methods, but no trait for them.
 macro_rules! acquire {
-    ($lock:expr, $patience:expr) => {
-        match $patience {
-            Patience::Untimed | Patience::Outer(_) => $lock.acquire().await,
-            Patience::Own(limit) => $lock.acquire_timeout(limit).await,
-            Patience::Try => $lock.try_acquire().await,
+    ($lock:expr, $timeout:expr) => {
+        match $timeout {
+            Timeout::None | Timeout::Outer(_) => $lock.acquire().await,
+            Timeout::Own(limit) => $lock.acquire_timeout(limit).await,
+            Timeout::Try => $lock.try_acquire().await,
         }
     };
 }
@@ -68,7 +68,7 @@ impl Target {
     pub(crate) async fn call(
         &self,
         call: Call,
-        patience: Patience,
+        timeout: Timeout,
         hold: Duration,
         resource: &Semaphore,
     ) -> Option<Duration> {
@@ -83,7 +83,7 @@ impl Target {
                     return Some((started.elapsed(), None));
                 }
             };
-            let guard = match self.acquire(call, patience).await {
+            let guard = match self.acquire(call, timeout).await {
                 Err(error) if error.is_timed_out() => return None,
                 guard => guard.unwrap(),
             };
@@ -95,8 +95,8 @@ impl Target {
             guard.run(work).await.unwrap();
             Some((wait, Some(guard)))
         };
-        let (wait, guard) = match patience {
-            Patience::Outer(limit) => timeout(limit, served).await.ok()??,
+        let (wait, guard) = match timeout {
+            Timeout::Outer(limit) => tokio::time::timeout(limit, served).await.ok()??,
             _ => served.await?,
         };
         if let Some(guard) = guard {
@@ -105,16 +105,16 @@ impl Target {
         Some(wait)
     }
 
-    async fn acquire(&self, call: Call, patience: Patience) -> Result<Guard, Error> {
+    async fn acquire(&self, call: Call, timeout: Timeout) -> Result<Guard, Error> {
         match (self, call) {
-            (Self::Mutex(mutex), Call::Lock) => acquire!(mutex, patience),
-            (Self::ReadWriteLock(lock), Call::Read) => acquire!(lock.read_lock(), patience),
-            (Self::ReadWriteLock(lock), Call::Write) => acquire!(lock.write_lock(), patience),
-            (Self::Semaphore(semaphore), Call::Leases(1)) => acquire!(semaphore, patience),
-            (Self::Semaphore(semaphore), Call::Leases(leases)) => match patience {
-                Patience::Untimed | Patience::Outer(_) => semaphore.acquire_many(leases).await,
-                Patience::Own(limit) => semaphore.acquire_many_timeout(leases, limit).await,
-                Patience::Try => semaphore.acquire_many_timeout(leases, Duration::ZERO).await,
+            (Self::Mutex(mutex), Call::Lock) => acquire!(mutex, timeout),
+            (Self::ReadWriteLock(lock), Call::Read) => acquire!(lock.read_lock(), timeout),
+            (Self::ReadWriteLock(lock), Call::Write) => acquire!(lock.write_lock(), timeout),
+            (Self::Semaphore(semaphore), Call::Leases(1)) => acquire!(semaphore, timeout),
+            (Self::Semaphore(semaphore), Call::Leases(leases)) => match timeout {
+                Timeout::None | Timeout::Outer(_) => semaphore.acquire_many(leases).await,
+                Timeout::Own(limit) => semaphore.acquire_many_timeout(leases, limit).await,
+                Timeout::Try => semaphore.acquire_many_timeout(leases, Duration::ZERO).await,
             },
             _ => panic!("the row's recipe cannot serve {call:?}"),
         }

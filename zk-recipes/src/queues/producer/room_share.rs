@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn share_doubles_up_to_that_of_each_producer_and_shrinks_at_once() {
+    fn share_doubles_up_to_an_equal_one_and_shrinks_at_once() {
         let mut share = RoomShare::new();
         let mut room = Room {
             items: 160,

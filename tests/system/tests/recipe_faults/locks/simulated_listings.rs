@@ -78,7 +78,7 @@ async fn waiting_call_for_several_leases_is_listed_once_for_each_node() {
         holds(&listed),
         [true, true, true, false, false, false, false]
     );
-    // The semaphore knows that one of those nodes is within its limit.
+    // The semaphore knows its limit, which the first of those nodes is within.
     let listed = ok(semaphore(&holder, 4).participants()).await;
     assert_eq!(
         holds(&listed),
