@@ -81,10 +81,11 @@ fn semaphore_counts_leases_from_both_libraries() {
             async move { semaphore.acquire_many(2).await }
         });
         until("our waiter is queued", async || {
-            semaphore.participants().await.unwrap().len() == 3
+            semaphore.participants().await.unwrap().len() == 4
         })
         .await;
         theirs.release(leases, PATH).await;
+        assert_eq!(theirs.acquire(leases, PATH, SHORT_TIMEOUT).await, None);
         assert!(!waiting.is_finished());
         theirs.release(leases, PATH).await;
         let both = with_timeout(waiting).await.unwrap().unwrap();

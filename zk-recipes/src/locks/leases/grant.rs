@@ -1,9 +1,11 @@
 //! Creating lease nodes, and waiting until they are granted.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
-use zk_client::Client;
+use futures_util::future::{join_all, try_join_all};
+use zk_client::__private::ClientExt as _;
+use zk_client::{Client, CreateMode};
 
 use super::listing::LeaseListing;
 use super::usage::count_newer;
@@ -39,8 +41,7 @@ impl Semaphore {
         for taken in (0..requested).step_by(MAX_PIPELINED_CREATES as usize) {
             // These need no listing, because the next node waits until it fits together with them.
             let others = MAX_PIPELINED_CREATES.min(requested - taken) - 1;
-            let creates = (0..others).map(|_| self.create_unlisted(client));
-            holds.extend(try_join_all(creates).await?);
+            holds.extend(self.create_together(client, others).await?);
             let connection = ConnectionMonitor::new(client);
             let list = || self.list(client);
             let (node, prefetched) =
@@ -49,7 +50,7 @@ impl Semaphore {
             let prefetched = prefetched
                 .ok()
                 .filter(|listing| contains(&listing.leases, &node));
-            let granted = self.wait_granted(&node, prefetched, requested, timeout);
+            let granted = self.wait_granted(&node, &holds, prefetched, requested, timeout);
             if !granted.await? {
                 let others = try_join_all(holds.iter().map(Hold::release));
                 tokio::try_join!(biased; node.delete(&connection), others)?;
@@ -60,24 +61,37 @@ impl Semaphore {
         Ok(Some(holds))
     }
 
-    /// Creates a lease node, which is granted only once a newer node of the same call is.
-    async fn create_unlisted(&self, client: &Client) -> Result<Hold, zk_client::Error> {
+    /// Creates `count` lease nodes, which are granted only once a newer node of the same call is.
+    async fn create_together(
+        &self,
+        client: &Client,
+        count: u32,
+    ) -> Result<Vec<Hold>, zk_client::Error> {
+        if count == 0 {
+            return Ok(Vec::new());
+        }
         let leases = &self.leases;
         let connection = ConnectionMonitor::new(client);
-        let data = leases.data();
-        let no_list = || async {};
-        let (node, ()) =
-            OwnedNode::create_and_list(client, leases.path(), LEASE_NAME, &data, no_list).await?;
-        Ok(leases.start_hold(node, LastRead::default(), connection))
+        let mode = CreateMode::EphemeralSequential;
+        let create = |_| OwnedNode::create(client, leases.path(), LEASE_NAME, mode, leases.data());
+        // All the replies are awaited, because a canceled create has to search for its node.
+        let create_all = || async { join_all((0..count).map(create)).await.into_iter().collect() };
+        let nodes: Vec<_> = client
+            .write_in_container(Some(leases.path()), create_all)
+            .await?;
+        let start = |node| leases.start_hold(node, LastRead::default(), connection.clone());
+        Ok(nodes.into_iter().map(start).collect())
     }
 
     /// Waits until the lease for `node` is granted. Returns `false` on timeout, or if the call has
     /// to give way, because the limit allows only fewer than its `requested` leases.
     ///
-    /// `prefetched` is the listing that was sent with the create of `node`.
+    /// `earlier` are the call's other nodes, and `prefetched` is the listing that was sent with the
+    /// create of `node`.
     async fn wait_granted(
         &self,
         node: &OwnedNode,
+        earlier: &[Hold],
         mut prefetched: Option<LeaseListing>,
         requested: u32,
         timeout: &WaitTimeout,
@@ -94,6 +108,9 @@ impl Semaphore {
             };
             if !contains(&listing.leases, node) {
                 node.mark_gone();
+                return Err(AttemptError::NodeGone.into());
+            }
+            if !contains_all(&listing.leases, earlier) {
                 return Err(AttemptError::NodeGone.into());
             }
             // A call that may wait outlasts the nodes that it has raced with, so it saves the reads.
@@ -170,4 +187,11 @@ impl Semaphore {
 
 fn contains(names: &[String], node: &OwnedNode) -> bool {
     names.iter().any(|name| name == node.name())
+}
+
+fn contains_all(names: &[String], holds: &[Hold]) -> bool {
+    let own = holds.iter().filter_map(|hold| hold.path().name());
+    let own: BTreeSet<_> = own.collect();
+    let listed = names.iter().filter(|name| own.contains(name.as_str()));
+    listed.count() == own.len()
 }

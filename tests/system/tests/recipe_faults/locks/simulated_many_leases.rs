@@ -93,7 +93,7 @@ async fn call_has_exactly_its_leases_after_a_lost_create_or_the_end_of_its_sessi
     const WANTED: usize = 4;
     let faults = FATES.map(|fate| (fate, false)).into_iter();
     for (fate, expires) in faults.chain([(RequestFate::Delivered, true)]) {
-        // The first create is that of the internal mutex.
+        // The first create is for the internal mutex.
         for nth in 2..=WANTED + 1 {
             let server = simulated_server();
             let ((client, proxy), (other, _)) = (connect(&server).await, connect(&server).await);
@@ -113,4 +113,39 @@ async fn call_has_exactly_its_leases_after_a_lost_create_or_the_end_of_its_sessi
             assert_eq!(count_nodes(&other).await, WANTED, "{nth}, {fate:?}");
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_call_rejoins_if_any_of_its_nodes_is_deleted() {
+    const WANTED: u32 = 3;
+    for index in 0..WANTED as usize {
+        let server = simulated_server();
+        let ((client, _), (other, _)) = (connect(&server).await, connect(&server).await);
+        let theirs = semaphore(&other, WANTED);
+        let held = ok(theirs.acquire()).await;
+        let ours = semaphore(&client, WANTED);
+        let call = tokio::spawn(async move { ours.acquire_many(WANTED).await });
+        sleep(SETTLE).await;
+        let listed = ok(theirs.participants()).await;
+        ok(other.delete(&listed[1 + index].path)).await;
+        sleep(SETTLE).await;
+        assert!(!call.is_finished(), "{index}");
+        drop(held);
+        let guard = ok(call).await.unwrap();
+        ok(guard.verify()).await;
+        assert_eq!(count_nodes(&other).await, WANTED as usize);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn missing_container_is_created_once_for_all_the_nodes() {
+    const WANTED: u32 = 50;
+    let (client, proxy) = connect(&simulated_server()).await;
+    create(&client, LOCKS, "").await;
+    proxy.clear_requests();
+    let _guard = ok(semaphore(&client, WANTED).acquire_many(WANTED)).await;
+    // Each of the first creates fails once.
+    assert_eq!(proxy.request_count(OpCode::CREATE2), 2 * WANTED as usize);
+    let containers = proxy.request_count(OpCode::CREATE_CONTAINER);
+    assert!((1..=2).contains(&containers), "{containers}");
 }
