@@ -111,14 +111,12 @@ async fn connect_kinds(server: &TestServer, row: &Row) -> BTreeMap<&'static str,
     let mut kinds = BTreeMap::<_, Vec<Target>>::new();
     for kind in &row.kinds {
         let mut targets = Vec::new();
-        for index in 0..kind.clients {
-            targets.push(match kind.host {
-                Some(host) => kinds[host][index].clone(),
-                None => {
-                    let client = connect(server, kind.round_trip.unwrap_or(row.round_trip)).await;
-                    Target::new(&client, row.recipe, kind.limit)
-                }
-            });
+        if let Some(host) = kind.host {
+            targets.extend_from_slice(&kinds[host][..kind.clients]);
+        }
+        while targets.len() < kind.clients {
+            let client = connect(server, kind.round_trip.unwrap_or(row.round_trip)).await;
+            targets.push(Target::new(&client, row.recipe, kind.limit));
         }
         assert!(kinds.insert(kind.name, targets).is_none(), "{}", kind.name);
     }
