@@ -29,15 +29,13 @@ impl Guard {
     /// # let server = zk_server_lite::ZkServer::start().await?;
     /// # let client = zk_client::Client::connect(server.connect_string()).await?;
     /// # let mutex = zk_recipes::InterProcessMutex::new(&client, "/locks/primary")?;
-    /// # async fn start_database() {}
     /// # async fn stop_database() {}
     /// # let shutdown = async {};
     /// use std::time::Duration;
     ///
     /// let guard = mutex.acquire().await?;
     /// // If another task closes the client, keep the session until the database has stopped.
-    /// let open = guard.client().defer_close().ok_or("the client is closing")?;
-    /// start_database().await;
+    /// let open = guard.client().defer_close();
     /// let result = tokio::select! {
     ///     result = guard.expiring(Duration::from_secs(2)) => result,
     ///     () = shutdown => Ok(()),

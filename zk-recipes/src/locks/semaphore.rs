@@ -136,7 +136,8 @@ impl InterProcessSemaphoreV2 {
     ///
     /// Once the call is first in the queue, it creates a node for each lease, up to 64 at a time, and
     /// waits until they all fit. Later callers cannot take those leases meanwhile.
-    /// [`participants`](Self::participants) lists the call once for each node.
+    /// [`participants`](Self::participants) lists the call once for each node, and those within the
+    /// limit as holders.
     ///
     /// If a shared limit is below `leases`, the call leaves the queue when it is first, or a second
     /// after the limit has fallen. It holds nothing until the limit fits it, and then queues again
@@ -157,7 +158,7 @@ impl InterProcessSemaphoreV2 {
 
     /// Like [`acquire_many`](Self::acquire_many), but waits for at most `timeout`.
     ///
-    /// A call that times out after it was first has written two transactions for each lease.
+    /// A call that times out after it was first has written up to two transactions per lease.
     ///
     /// # Errors
     ///
