@@ -10,6 +10,8 @@ use crate::rows::NAMES;
 const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/callers/baseline.txt");
 const REWRITE: &str = "ZK_CALLERS=write cargo test --workspace --test callers";
 const LEGEND: &str = "\
+# rows.rs defines the rows, for a mutex (m), a read-write lock (rw), a semaphore (s) and a queue (q).
+# A queue's call is a burst of buffered puts and a flush, and counts as one grant.
 # The rate is in calls served a second. A call that has not ended counts as not served. The waits
 # are in milliseconds, and leave out the calls that have timed out.";
 

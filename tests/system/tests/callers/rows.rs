@@ -159,6 +159,16 @@ rows! {
         writers: Write, on("readers").clients(4).rate(25).own(1000).hold(5);
     }
 
+    rw_one_long_reader: read_write_lock().seconds(40) => {
+        reader: Read, tasks(1).exact_hold(1000);
+        writer: Write, rate(5).own(1500).hold(20);
+    }
+
+    rw_two_long_readers: read_write_lock().seconds(20) => {
+        readers: Read, clients(2).tasks(1).hold(500);
+        writer: Write, rate(5).own(1000).hold(5);
+    }
+
     rw_writer_pool: read_write_lock() => {
         pool: Write, tasks(20).hold(50);
         readers: Read, clients(2).rate(10).own(500).hold(5);
