@@ -5,9 +5,11 @@
 
 use std::time::Duration;
 
+use crate::contender::order::Czxids;
 use crate::contender::wait_queue::WaitQueue;
 use crate::line::{SharedLine, Turn};
 use crate::session::{AttemptError, ConnectionMonitor, WaitTimeout};
+use crate::znode::child_names;
 
 /// How long a call that has timed out waits for the node of the first, which nobody may be polling.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -39,6 +41,7 @@ impl WaitQueue {
                 biased;
                 () = turn.wait_front() => {}
                 gave_up = give_up => return gave_up.map(|()| false),
+                never = self.apply_to_batches(turn) => never,
             }
             self.follow_deletes().await;
             Ok(true)
@@ -48,6 +51,29 @@ impl WaitQueue {
             // This comes first, because the same event ends the turns of the calls ahead.
             error = self.session_failure() => Err(error),
             is_at_front = wait => is_at_front,
+        }
+    }
+
+    /// Looks at the end of the queue whenever that decides whether the caller joins a batch.
+    async fn apply_to_batches(&self, turn: &Turn) -> ! {
+        loop {
+            turn.wait_applicant().await;
+            // Most calls never get here, and a task that waits in memory should stay small.
+            let names = Box::pin(child_names(&self.client, self.path())).await;
+            // After an error, the call waits for its turn, whose own listing reports it.
+            let is_reader = names.map_or(true, |names| self.may_end_with_reader(&names));
+            turn.on_queue_end(is_reader);
+        }
+    }
+
+    fn may_end_with_reader(&self, names: &[String]) -> bool {
+        let names = names.iter().map(String::as_str);
+        match self.rules.sort(names, &Czxids::default()) {
+            Ok(queue) => queue
+                .last()
+                .is_some_and(|last| self.rules.is_reader(last.name)),
+            // The sequence counter has overflowed.
+            Err(_) => true,
         }
     }
 

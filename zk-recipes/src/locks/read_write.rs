@@ -25,7 +25,8 @@ use crate::operation::Operation;
 ///
 /// Readers and batches of a client's writers alternate, and get about equal time. When a writer
 /// sees a reader, the client's waiting writers get nodes: up to 16 at first, and then as many as
-/// would have fit into the last batch's wait, from 4 to 16. Later writers wait for the next batch.
+/// would have fit into the last batch's wait, from 4 to 16. A later writer joins a batch that has
+/// room, which takes one more read, unless a reader has queued behind it.
 ///
 /// The node layout is compatible with Curator's `InterProcessReadWriteLock`.
 ///
