@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use zk_client::__private::ClientExt as _;
-use zk_client::{Client, CreateMode};
+use zk_client::{Client, CreateMode, ErrorCode};
 
 use super::listing::LeaseListing;
 use super::usage::count_newer;
@@ -35,14 +35,37 @@ impl Semaphore {
         requested: u32,
         timeout: &WaitTimeout,
     ) -> Result<Option<Vec<Hold>>, AcquireError> {
+        match self
+            .take_in_groups(client, requested, MAX_PIPELINED_CREATES, timeout)
+            .await
+        {
+            // A quota may leave room for the leases, but not for the nodes that wait beside them.
+            Err(AcquireError::Attempt(AttemptError::Request(error)))
+                if requested > 1 && error.code() == Some(ErrorCode::QUOTA_EXCEEDED) =>
+            {
+                self.leases.flush_deletes().await;
+                Box::pin(self.take_in_groups(client, requested, 1, timeout)).await
+            }
+            result => result,
+        }
+    }
+
+    /// Creates up to `group` nodes at a time, and waits until they fit before it creates more.
+    async fn take_in_groups(
+        &self,
+        client: &Client,
+        requested: u32,
+        group: u32,
+        timeout: &WaitTimeout,
+    ) -> Result<Option<Vec<Hold>>, AcquireError> {
         let leases = &self.leases;
+        let connection = ConnectionMonitor::new(client);
         let data = leases.data();
-        let mut holds: Vec<Hold> = Vec::new();
-        for taken in (0..requested).step_by(MAX_PIPELINED_CREATES as usize) {
+        let mut nodes = Vec::new();
+        for taken in (0..requested).step_by(group as usize) {
             // These need no listing, because the next node waits until it fits together with them.
-            let others = MAX_PIPELINED_CREATES.min(requested - taken) - 1;
-            holds.extend(self.create_together(client, others).await?);
-            let connection = ConnectionMonitor::new(client);
+            let others = group.min(requested - taken) - 1;
+            nodes.extend(self.create_together(client, others).await?);
             let list = || self.list(client);
             let (node, prefetched) =
                 OwnedNode::create_and_list(client, leases.path(), LEASE_NAME, &data, list).await?;
@@ -50,37 +73,35 @@ impl Semaphore {
             let prefetched = prefetched
                 .ok()
                 .filter(|listing| contains(&listing.leases, &node));
-            let granted = self.wait_granted(&node, &holds, prefetched, requested, timeout);
-            if !granted.await? {
-                let others = try_join_all(holds.iter().map(Hold::release));
-                tokio::try_join!(biased; node.delete(&connection), others)?;
+            let granted = self.wait_granted(&node, &nodes, prefetched, requested, timeout);
+            let is_granted = granted.await?;
+            nodes.push(node);
+            if !is_granted {
+                try_join_all(nodes.iter().map(|node| node.delete(&connection))).await?;
                 return Ok(None);
             }
-            holds.push(leases.start_hold(node, LastRead::default(), connection));
         }
-        Ok(Some(holds))
+        let start = |node| leases.start_hold(node, LastRead::default(), connection.clone());
+        Ok(Some(nodes.into_iter().map(start).collect()))
     }
 
-    /// Creates `count` lease nodes, which are granted only once a newer node of the same call is.
+    /// Creates `count` lease nodes in one round trip.
     async fn create_together(
         &self,
         client: &Client,
         count: u32,
-    ) -> Result<Vec<Hold>, zk_client::Error> {
+    ) -> Result<Vec<OwnedNode>, zk_client::Error> {
         if count == 0 {
             return Ok(Vec::new());
         }
         let leases = &self.leases;
-        let connection = ConnectionMonitor::new(client);
         let mode = CreateMode::EphemeralSequential;
         let create = |_| OwnedNode::create(client, leases.path(), LEASE_NAME, mode, leases.data());
         // All the replies are awaited, because a canceled create has to search for its node.
         let create_all = || async { join_all((0..count).map(create)).await.into_iter().collect() };
-        let nodes: Vec<_> = client
+        client
             .write_in_container(Some(leases.path()), create_all)
-            .await?;
-        let start = |node| leases.start_hold(node, LastRead::default(), connection.clone());
-        Ok(nodes.into_iter().map(start).collect())
+            .await
     }
 
     /// Waits until the lease for `node` is granted. Returns `false` on timeout, or if the call has
@@ -91,7 +112,7 @@ impl Semaphore {
     async fn wait_granted(
         &self,
         node: &OwnedNode,
-        earlier: &[Hold],
+        earlier: &[OwnedNode],
         mut prefetched: Option<LeaseListing>,
         requested: u32,
         timeout: &WaitTimeout,
@@ -189,9 +210,8 @@ fn contains(names: &[String], node: &OwnedNode) -> bool {
     names.iter().any(|name| name == node.name())
 }
 
-fn contains_all(names: &[String], holds: &[Hold]) -> bool {
-    let own = holds.iter().filter_map(|hold| hold.path().name());
-    let own: BTreeSet<_> = own.collect();
+fn contains_all(names: &[String], nodes: &[OwnedNode]) -> bool {
+    let own: BTreeSet<_> = nodes.iter().map(OwnedNode::name).collect();
     let listed = names.iter().filter(|name| own.contains(name.as_str()));
     listed.count() == own.len()
 }

@@ -5,6 +5,7 @@ mod cancel;
 mod edge_cases;
 mod exclusive;
 mod faults;
+mod lease_quota;
 mod shared;
 mod simulated_canceled_work;
 pub(crate) mod simulated_chaos;

@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use testkit::proxy::RequestFate;
-use tests::recipe_support::locks::{cancel_at_each_poll, simulated_server};
-use tests::recipe_support::{FATES, assert_times_out, child_names, create, ok, wait_disconnected};
+use tests::recipe_support::locks::{cancel_at_each_poll, proxied, simulated_server};
+use tests::recipe_support::{
+    FATES, assert_times_out, child_names, create, ok, request_count, wait_disconnected,
+};
 use tokio::time::{Instant, sleep};
 use zk_client::{Client, OpCode};
 use zk_recipes::locks::InterProcessSemaphoreV2;
@@ -148,4 +150,17 @@ async fn missing_container_is_created_once_for_all_the_nodes() {
     assert_eq!(proxy.request_count(OpCode::CREATE2), 2 * WANTED as usize);
     let containers = proxy.request_count(OpCode::CREATE_CONTAINER);
     assert!((1..=2).contains(&containers), "{containers}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_call_sends_no_quorum_heartbeats() {
+    const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
+    let server = simulated_server();
+    let _held = ok(semaphore(&connect(&server).await.0, 3).acquire_many(3)).await;
+    let (client, proxy) = proxied(&server, SESSION_TIMEOUT).await;
+    let _call = tokio::spawn(async move { semaphore(&client, 3).acquire_many(3).await });
+    sleep(SETTLE).await;
+    proxy.clear_requests();
+    sleep(3 * SESSION_TIMEOUT).await;
+    assert_eq!(request_count(&proxy), 0);
 }
