@@ -134,8 +134,8 @@ impl InterProcessSemaphoreV2 {
 
     /// Acquires several leases and returns one guard for all of them.
     ///
-    /// Once the call is first in the queue, it creates a node for each lease, up to 64 at a time, and
-    /// waits until they all fit. Later callers cannot take those leases meanwhile.
+    /// Once the call is first in the queue, it creates a node for each lease, up to 64 at a time,
+    /// and waits until they all fit. Later callers cannot take those leases meanwhile.
     /// [`participants`](Self::participants) lists the call once for each node, and those within the
     /// limit as holders.
     ///

@@ -119,7 +119,7 @@ impl Semaphore {
     ) -> Result<bool, AcquireError> {
         let client = &self.leases.client.with_session(node.session());
         let mut connection = ConnectionMonitor::new(client);
-        // A call that starts above the limit gets no grace, or a stream of them would stop the pool.
+        // Calls that start above the limit get no grace, or a stream of them would stop the pool.
         let mut grace = WaitTimeout::new(Duration::ZERO);
         loop {
             let is_first = prefetched.is_some();
@@ -134,7 +134,7 @@ impl Semaphore {
             if !contains_all(&listing.leases, earlier) {
                 return Err(AttemptError::NodeGone.into());
             }
-            // A call that may wait outlasts the nodes that it has raced with, so it saves the reads.
+            // A call that may wait outlasts the nodes that it raced with, so it saves the reads.
             let is_race = is_first && self.needs_czxids(&listing, node).await?;
             let ignored = if is_race && timeout.is_expired() {
                 self.count_newer_by_czxid(&listing, node).await?
